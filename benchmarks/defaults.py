@@ -11,6 +11,8 @@ one example of the test part more is no miss. The whole table takes hours: what 
 """
 
 import argparse
+import gc
+import io
 import json
 import multiprocessing
 import os
@@ -20,6 +22,7 @@ import tempfile
 import time
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor, as_completed
+from contextlib import redirect_stderr, redirect_stdout
 from itertools import product
 from pathlib import Path
 from typing import Any
@@ -122,6 +125,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         for name, load in TABLES.items():
             load(as_frame=True).frame.to_csv(Path(place) / f"{name}.csv", index=False)
         todo = [case for case in cases(options) if _key(case) not in found]
+        _warm_up(Path(place))
         with ProcessPoolExecutor(options.jobs, multiprocessing.get_context("fork")) as pool:
             for ready in as_completed([pool.submit(run, case, Path(place)) for case in todo]):
                 one = ready.result()
@@ -138,6 +142,14 @@ def main(arguments: Sequence[str] | None = None) -> int:
     text = "\n\n".join([report.machine_line(machine), *tables(runs), f"{len(worse)} of {len(runs)} miss."])
     report.write(options.out, "defaults", {"machine": machine, "runs": runs}, text)
     return int(bool(worse))
+
+
+def _warm_up(folder: Path) -> None:
+    """Load here what each child would take a second or two to load."""
+    with redirect_stdout(io.StringIO()), redirect_stderr(io.StringIO()):
+        for model in ("dbn", "cnn"):
+            anabranch_main(["train", "--model", model, "--epochs", "1", "--threads", "1", "--out", str(folder / model)])
+    gc.freeze()
 
 
 def _key(case: dict[str, Any]) -> str:
