@@ -67,7 +67,7 @@ class SimulatedWindow:
         """Add `x` to `owner`'s elements from `start` on."""
         part = self._part("accumulate", owner, x, start)
         self._take_turn("accumulate", owner, x.nbytes)
-        part.add_(x.view(-1))
+        _add(x, part)
 
     def get_accumulate(self, owner: int, x: Tensor, out: Tensor, start: int = 0) -> None:
         """Add `x` to `owner`'s elements from `start` on, with what they were before in `out`."""
@@ -75,7 +75,7 @@ class SimulatedWindow:
         part = self._part("get_accumulate", owner, x, start)
         self._take_turn("get_accumulate", owner, x.nbytes)
         _copy(part, out)
-        part.add_(x.view(-1))
+        _add(x, part)
 
     def start_get(self, owner: int, out: Tensor, start: int = 0) -> Request:
         """As `get`, which goes on while this rank computes; inside a node it is this rank that copies."""
@@ -101,8 +101,9 @@ class SimulatedWindow:
         """The part of `owner`'s memory that `operation` on `x` is about."""
         check_rank(owner, len(self._memories.tensors), "the window's owner")
         memory = self._memories.tensors[owner]
-        check_slice(x, start, memory, owner, memory.numel(), operation)
-        return memory.narrow(0, start, x.numel())
+        held, wanted = memory.numel(), x.numel()
+        check_slice(x, start, memory, owner, held, operation)
+        return memory if wanted == held else memory.narrow(0, start, wanted)
 
     def _take_turn(self, operation: str, owner: int, size: int) -> None:
         """Let the time of the operation pass; what others have started and ended in it is done then."""
@@ -115,9 +116,13 @@ class SimulatedWindow:
     def _start(self, operation: str, owner: int, size: int, deed: Deed) -> "_Started":
         group, asked = self._group, self._strand.clock
         begin, end = self._transfer(operation, owner, size)
-        self._memories.plan(end, deed)
-        if end > asked and group.links.same_node(self._strand.rank, group.members[owner]):
-            self._stand(operation, asked, begin, end)
+        if end <= asked:  # at once, while the tensor is in the cache
+            self._memories.settle(asked)
+            deed()
+        else:
+            self._memories.plan(end, deed)
+            if group.links.same_node(self._strand.rank, group.members[owner]):
+                self._stand(operation, asked, begin, end)
         return _Started(self, operation, owner, begin, end)
 
     def _transfer(self, operation: str, owner: int, size: int) -> tuple[float, float]:
@@ -173,8 +178,13 @@ class _Started:
 
 def _copy(x: Tensor, to: Tensor) -> None:
     if not x.is_meta:
-        to.view(-1).copy_(x.view(-1))
+        _flat(to).copy_(_flat(x))
 
 
 def _add(x: Tensor, to: Tensor) -> None:
-    to.add_(x.view(-1))
+    to.add_(_flat(x))
+
+
+def _flat(x: Tensor) -> Tensor:
+    """A view takes longer than the copy of a small shard, and every step has two for each worker."""
+    return x if x.ndim == 1 else x.view(-1)
