@@ -40,7 +40,7 @@ def chosen(strategy: str, workers: int, examples: int = DIGITS, **training: Any)
         ("downpour", 8, 0.125, 0.0, 5, None),
         ("downpour", 40, 0.025, 0.0, 4, None),  # 39 gradients late
         ("fetch-put", 8, 0.1, 0.9, 5, None),  # whose late updates are overwritten
-        ("sandblaster", 4, 0.1, 0.0, 22, None),  # all compute portions of one batch
+        ("sandblaster", 4, 0.1, 0.5, 22, None),  # all compute portions of one batch
     ],
 )
 def test_steps_suit_strategy_and_workers(
@@ -49,6 +49,24 @@ def test_steps_suit_strategy_and_workers(
     clipped = None if strategy == "sandblaster" else 1.0
     found = {"learning_rate": rate, "momentum": momentum, "batch_size": batch, "clip_norm": clipped, "every": every}
     assert chosen(strategy, workers) == found
+
+
+@pytest.mark.parametrize(
+    ("strategy", "workers", "examples", "given", "added"),
+    [
+        ("sampled-averaging", 4, DIGITS, {}, {"directions": "conjugate-gradient"}),
+        ("sampled-averaging", 12, DIGITS, {}, {"directions": "conjugate-gradient", "sample": 0.3}),
+        ("sampled-averaging", 12, 200, {}, {"directions": "conjugate-gradient", "sample": 0.5}),  # 100 examples
+        ("sampled-averaging", 12, DIGITS, {"draws": "shard"}, {"directions": "conjugate-gradient"}),
+        ("sampled-averaging", 12, DIGITS, {"directions": "gradient"}, {}),  # the paper's
+        ("sandblaster", 4, DIGITS, {}, {"warm_start": 5}),
+        ("sandblaster", 4, DIGITS, {"warm_start": 0}, {}),
+        ("sandblaster", 4, 60_000, {}, {}),  # one epoch has 600 steps
+    ],
+)
+def test_line_searches_make_the_most_of_few_steps(strategy, workers, examples, given, added) -> None:
+    groups = MLP | {"parallel": {"strategy": strategy, "workers": workers} | given}
+    assert settled(updated(Config(), groups, "a test"), examples).parallel.of_strategy() == given | added
 
 
 def test_large_data_have_the_usual_minibatch() -> None:

@@ -1,6 +1,7 @@
 """What a run's options leave open, decided by what is trained: see `anabranch.options.steps`."""
 
 from dataclasses import replace
+from typing import Any
 
 from anabranch.fields import Usual
 from anabranch.options.config import Config, FineTuningOptions, ModelOptions, ParallelOptions, TrainingOptions
@@ -76,12 +77,12 @@ def _begun(config: Config, trained: Trained) -> ModelOptions:
 
 
 def _met(config: Config, trained: Trained) -> ParallelOptions:
-    """With the steps between two meetings, where one strategy has all phases."""
+    """With the options that suit the strategy, where one has all phases."""
     options = config.parallel
-    open_ = options.every is None and finetuning_strategy(config) == options.strategy
-    if not (open_ and _suits(config, PhaseOptions.of(config.training))):
+    if finetuning_strategy(config) != options.strategy or not _suits(config, PhaseOptions.of(config.training)):
         return options
-    return replace(options, every=trained.every())
+    chosen: dict[str, Any] = trained.options(config.training.epochs, options.of_strategy())
+    return replace(options, **chosen)
 
 
 def _second(config: Config, examples: int, *, layerwise: bool, few: bool) -> FineTuningOptions:
@@ -100,10 +101,14 @@ def chosen_steps(config: Config, made: Config) -> str:
     options, workers = PhaseOptions.of(made.training), made.parallel.workers
     if not (isinstance(config.training.learning_rate, Usual) and _suits(config, PhaseOptions.of(config.training))):
         return ""
-    momentum = f", momentum {options.momentum:g}" if options.momentum else ""
-    clipped = "" if options.clip_norm is None else f", clip {options.clip_norm:g}"
-    who = f"{made.parallel.strategy} with {counted(workers, 'worker')}"
-    return f"steps for {who}: rate {options.learning_rate:g}{momentum}, batch {options.batch}{clipped}"
+    rule = {"rate": options.learning_rate, "momentum": options.momentum, "batch": options.batch}
+    chosen: dict[str, Any] = rule | {"clip": options.clip_norm} if find(made.parallel.strategy).ruled else {}
+    given = config.parallel.of_strategy()
+    chosen |= {
+        name.replace("_", " "): value for name, value in made.parallel.of_strategy().items() if name not in given
+    }
+    said = ", ".join(f"{name} {str(value).removesuffix('.0')}" for name, value in chosen.items() if value)
+    return said and f"steps for {made.parallel.strategy} with {counted(workers, 'worker')}: {said}"
 
 
 def with_scale(config: Config) -> Config:

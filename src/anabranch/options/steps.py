@@ -11,6 +11,9 @@ They are chosen together, by what is known before a run begins. `docs/choosing.m
   momentum (Mitliagkas et al. 2016, "Asynchrony begets momentum").
 - Workers meet at least once an epoch, where a paper's hundreds of steps would be more than there are (`diloco`); and
   more often the more they are, where each one's spring is the weaker for it (`easgd`, `easgd-sync`).
+- Line searches make few steps. So those of `sampled-averaging` go along conjugate directions, and its workers draw no
+  more together than four would: more of the same examples cost time and tell nothing new. Who names the directions or
+  the draws keeps the paper's minibatch. The warm start of `sandblaster` has some hundred steps, with a little momentum.
 - Thousands of inputs that are all above 0 push every unit the same way, at the usual rate below 0 for good. So the rate
   falls with the squared length of their mean, if that is above 400 (28 x 28 digits have about 40).
 - adam, adamw and adagrad scale the step of each parameter by themselves, and have lower rates.
@@ -21,6 +24,7 @@ They are chosen together, by what is known before a run begins. `docs/choosing.m
   anything on, and noise drowns that.
 """
 
+from collections.abc import Collection
 from dataclasses import dataclass
 
 from anabranch.data import TODAY, Rules
@@ -43,6 +47,8 @@ _RATES: dict[RuleName, float] = {"adam": 0.001, "adamw": 0.001, "adagrad": 0.02}
 _LATE, _PUNCTUAL = 10, 3.0  # workers for whose late updates the usual rate suits; most times that, for fewer
 _OFFSET = 400.0  # squared length of the inputs' mean for which the usual rate suits
 _SPRINGS = 80  # workers times the steps between two meetings: at most
+_SAMPLE, _SAMPLERS = 0.9, 4  # of the data, in a minibatch of line searches; most workers that draw as much
+_WARM_STEPS, _WARM_MOMENTUM = 320, 0.5  # of a warm start, whose gradients are not clipped
 
 
 @dataclass(frozen=True)
@@ -73,6 +79,8 @@ class Trained:
 
     def momentum(self, rule: RuleName) -> float:
         """Of sgd."""
+        if rule == "sgd" and self.entry.minimises:
+            return _WARM_MOMENTUM
         if rule != "sgd" or self.entry.steps in ("late", "otherwise"):
             return 0.0
         gained = (self.entry.gain or self.workers) if self.entry.steps == "in rounds" else 1
@@ -89,7 +97,21 @@ class Trained:
             return fitting_batch(self.examples, 1 if self.entry.minimises else self.workers)
         return _batch(self.examples // self.workers, LEAST_BATCH if self.workers == 1 else _LEAST_ALONE)
 
-    def every(self) -> int | None:
+    def options(self, epochs: int, given: Collection[str]) -> dict[str, float | str]:
+        """Those of the strategy that are not `given`, and whose defaults do not suit; by their flags."""
+        found: dict[str, float | str] = {}
+        if every := self._every():
+            found["every"] = every
+        if self.entry.minimises and (warm := min(epochs // 4, round(_WARM_STEPS * self.batch() / self.examples))) > 1:
+            found["warm_start"] = float(warm)
+        if self.entry.steps == "otherwise" and "directions" in self.entry.takes and "directions" not in given:
+            found["directions"] = "conjugate-gradient"
+            sample = max(_SAMPLE * _SAMPLERS / self.workers, USUAL_BATCH / self.examples)
+            if sample < _SAMPLE and "draws" not in given:
+                found["sample"] = float(f"{sample:.2g}")
+        return {name: value for name, value in found.items() if name not in given}
+
+    def _every(self) -> int | None:
         """Steps between two meetings, where the strategy's own default would be too many; None where it will do."""
         usual = getattr(self.entry.kind, "every", None)  # a field's default is the class's, too
         if not isinstance(usual, int):

@@ -48,7 +48,7 @@ class SampledAveraging:
     sample: float = option(
         0.9,
         "size of a worker's random minibatch, as a fraction of what it is drawn from",
-        usual="0.9 of the data",
+        usual="0.9 of the data, or as --steps chooses",
         above=0,
         most=1,
         metavar="FRACTION",
@@ -58,7 +58,9 @@ class SampledAveraging:
         "where minibatches come from (own: each worker draws from all the data; same: all draw the same; "
         "shard: each from its own part)",
     )
-    directions: Directions = option("gradient", "where line searches go (along the gradient, or conjugate)")
+    directions: Directions = option(
+        "gradient", "where line searches go (along the gradient, or conjugate)", usual="gradient, or as --steps chooses"
+    )
 
     def __post_init__(self) -> None:
         check_ranges(self)

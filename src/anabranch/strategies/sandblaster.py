@@ -58,7 +58,11 @@ class Sandblaster:
     rule: Rule = option(DEFAULT_RULE, "the update rule of the warm start", flag=None)
     hosting: Hosting = option(ONE_SERVER, "where the parameters are", flag=None)
     warm_start: float = option(
-        1.0, "epochs, or a part of one, that one worker trains by itself before", least=0, metavar="EPOCHS"
+        1.0,
+        "epochs, or a part of one, that one worker trains by itself before",
+        usual="1, or as --steps chooses",
+        least=0,
+        metavar="EPOCHS",
     )
     sample: float = option(
         1.0, "size of a batch, as a fraction of all the data", above=0, most=1, metavar="FRACTION", paper="batch size"

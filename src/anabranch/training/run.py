@@ -34,7 +34,6 @@ from anabranch.records.progress import Display
 from anabranch.split.layout import WORD
 from anabranch.split.plan import Plan, plan
 from anabranch.strategies import Hosting
-from anabranch.strategies.catalogue import find
 from anabranch.system.launch import useful_threads
 from anabranch.training import plans
 from anabranch.training.autodtype import decided, decided_on_gpu
@@ -47,6 +46,7 @@ from anabranch.training.pretrain import Pretraining
 from anabranch.training.ready import make_ready
 from anabranch.training.supervise import Supervision
 from anabranch.training.trial import as_taken, try_alone
+from anabranch.wording import wrapped
 
 TAKING_ANY_SIZE = (nn.Embedding, nn.EmbeddingBag, _NormBase, nn.LayerNorm, nn.GroupNorm, nn.RMSNorm)
 
@@ -186,8 +186,9 @@ def resolve(config: Config, dataset: Dataset, cores: int, display: Display, part
         variance=variance,
         offset=0.0 if dataset.train.shape else offset_of(dataset.train),
     )
-    if len(dataset.train) >= TRIAL and (told := chosen_steps(config, made)) and find(made.parallel.strategy).ruled:
-        display.say(told)
+    if len(dataset.train) >= TRIAL and (told := chosen_steps(config, made)):
+        for line in wrapped(told, 80):
+            display.say(line)
     config = made
     parameters = sum(p.numel() for p in outline.parameters())
     threads = config.parallel.threads or useful_threads(parameters, PhaseOptions.of(config.training).batch, cores)
