@@ -282,13 +282,14 @@ class FlatOptimizer:
 def clip(gradient: Tensor, norm: float, length: Length) -> Tensor:
     """Scale a gradient [P] down to `norm` if it is longer, as `clip_grad_norm_` of torch does; the factor []."""
     factor = torch.clamp(norm / (length(gradient) + 1e-6), max=1.0)
-    gradient.mul_(factor)
+    if not gradient.is_cpu or factor.item() != 1:  # a GPU would have to be waited for
+        gradient.mul_(factor)
     return factor
 
 
 def length_of_parts(sizes: list[int], x: Tensor) -> Tensor:
     """Of a vector [P], from those of its parts of these `sizes`."""
-    lengths = torch.stack([torch.linalg.vector_norm(part) for part in torch.split(x, sizes)])
+    lengths = torch.stack(torch._foreach_norm(x.split_with_sizes(sizes)))
     found: Tensor = torch.linalg.vector_norm(lengths)
     return found
 
