@@ -91,7 +91,7 @@ def test_a_program_is_warned(nonsense: Path) -> None:
 
 
 def test_workers_that_gain_nothing_are_told_before(nonsense: Path) -> None:
-    with pytest.warns(Notice, match="4 workers have 80 examples each: 2 would do as well, and sooner"):
+    with pytest.warns(Notice, match="4 workers have 80 examples each: 1 would do as well, and sooner"):
         anabranch.fit("mlp", str(nonsense), workers=4, epochs=1, progress=False)
     with pytest.warns(Notice, match="under fetch-put workers overwrite what others learn"):
         anabranch.fit("mlp", str(nonsense), workers=2, strategy="fetch-put", epochs=1, progress=False)

@@ -24,7 +24,7 @@ from anabranch.strategies import Convergence, FixedEpochs
         ("averaging", None, 0.0, (0.9, 0.0)),
         ("downpour", None, None, (0.0, 0.0)),
         ("downpour", 0.9, None, (0.9, 0.5)),
-        ("sandblaster", None, None, (0.5, 0.5)),  # whose warm start is else thrown where no search finds back from
+        ("sandblaster", None, None, (0.5, 0.5)),  # 0.9 throws its warm start where no search finds back from
     ],
 )
 def test_momenta_that_are_left_open(

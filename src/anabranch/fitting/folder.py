@@ -8,14 +8,14 @@ from anabranch.cluster import Cluster, to_toml
 from anabranch.cluster.toml import is_kept
 from anabranch.errors import UsageError, flag
 from anabranch.fields import Usual
-from anabranch.options.config import Config, FineTuningOptions, ModelOptions, TrainingOptions
+from anabranch.options.config import Config, FineTuningOptions, ModelOptions, ParallelOptions, TrainingOptions
 from anabranch.options.tables import stored_config
 from anabranch.records.folder import RunFolder
 from anabranch.system.environment import environment
 from anabranch.system.files import write_json, write_text
 from anabranch.training.device import tell_moved
 
-Table = TypeVar("Table", ModelOptions, TrainingOptions, FineTuningOptions)
+Table = TypeVar("Table", ModelOptions, ParallelOptions, TrainingOptions, FineTuningOptions)
 
 
 def as_decided(config: Config) -> Config:
@@ -29,19 +29,15 @@ def as_decided(config: Config) -> Config:
         return config
     then = stored_config(saved)
     parallel, training = config.parallel, config.training
-    if parallel.threads is None:
-        parallel = dataclasses.replace(parallel, threads=then.parallel.threads)
     if parallel.server == "auto":
         parallel = dataclasses.replace(parallel, server=then.parallel.server)
     if training.dtype == "auto":
         training = dataclasses.replace(training, dtype=then.training.dtype)
     run = dataclasses.replace(config.run, rules=then.run.rules)
-    if parallel.every is None:
-        parallel = dataclasses.replace(parallel, every=then.parallel.every)
     return dataclasses.replace(
         config,
         model=_with_open(config.model, then.model),
-        parallel=parallel,
+        parallel=_with_open(parallel, then.parallel),
         training=dataclasses.replace(_with_open(training, then.training), steps="plain"),
         finetuning=_with_open(config.finetuning, then.finetuning),
         run=run,

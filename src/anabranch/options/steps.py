@@ -40,7 +40,7 @@ BOLD_STD = 0.3  # of one with persistent chains, which mix the better for it, or
 
 USUAL_BATCH = 100  # Hinton's guide, section 6
 USUAL_STEPS = 64  # an epoch of few examples, where the batch size is ours to choose
-_LEAST_ALONE = 5  # examples of a worker's own step
+LEAST_ALONE = 5  # examples of a worker's own step
 _MOMENTUM = 0.9  # Hinton's guide, section 9
 _CLIPPED = 1.0
 _RATES: dict[RuleName, float] = {"adam": 0.001, "adamw": 0.001, "adagrad": 0.02}  # where sgd has 0.1 or so
@@ -95,7 +95,7 @@ class Trained:
         if self.entry.steps in ("together", "otherwise"):
             # A batch of which all compute portions is not shared out.
             return fitting_batch(self.examples, 1 if self.entry.minimises else self.workers)
-        return _batch(self.examples // self.workers, LEAST_BATCH if self.workers == 1 else _LEAST_ALONE)
+        return _batch(self.examples // self.workers, LEAST_BATCH if self.workers == 1 else LEAST_ALONE)
 
     def options(self, epochs: int, given: Collection[str]) -> dict[str, float | str]:
         """Those of the strategy that are not `given`, and whose defaults do not suit; by their flags."""

@@ -1,12 +1,12 @@
 """Workers that gain nothing: too many for the data, or under a strategy that keeps what one of them learns."""
 
 from anabranch.notices import notice
-from anabranch.options.steps import LEAST_BATCH, LEAST_STEPS, TRIAL
+from anabranch.options.steps import LEAST_ALONE, TRIAL, USUAL_STEPS
 from anabranch.strategies.declaration import Entry
 from anabranch.wording import counted
 
-WORTHWHILE = LEAST_BATCH * LEAST_STEPS
-"""Examples of a worker: with fewer it has no epoch of its own to speak of."""
+WORTHWHILE = LEAST_ALONE * USUAL_STEPS
+"""Examples of a worker: with fewer its minibatch can shrink no further, and its epochs have fewer steps."""
 
 
 def tell_idle(examples: int, workers: int, entry: Entry) -> None:
