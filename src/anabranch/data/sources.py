@@ -16,7 +16,7 @@ from anabranch.data.dataset import Dataset
 from anabranch.data.division import Division, assemble, divide
 from anabranch.data.formats.arrays.stored import NO_MEMORY
 from anabranch.data.formats.catalogue import FORMATS, content_of
-from anabranch.data.formats.content import Content, Learnt
+from anabranch.data.formats.content import Content, Header, Learnt
 from anabranch.data.formats.earlier import read_earlier
 from anabranch.data.formats.pictures.idx import read_idx_folder
 from anabranch.data.former import ENDINGS, read_formerly
@@ -50,6 +50,7 @@ class Manner:
         regression: as for `as_dataset`.
         own_module: as for `as_dataset`.
         rules: of which release.
+        header: whether a table of text has names, where its rows do not tell.
     """
 
     labels: str | None = None
@@ -59,6 +60,7 @@ class Manner:
     regression: bool = False
     own_module: bool = False
     rules: Rules = TODAY
+    header: Header | None = None
 
 
 def load(
@@ -71,6 +73,7 @@ def load(
     validation_fraction: float = 0.0,
     regression: bool = False,
     labels: str | None = None,
+    header: Header | None = None,
     rules: Rules = TODAY,
     dtype: torch.dtype = torch.float32,
     narrow: bool = False,
@@ -87,7 +90,7 @@ def load(
         UsageError: the name is unknown, the path does not exist, or an option is wrong.
         DataError: the content is damaged or does not fit together, or its labels are years or keys.
     """
-    manner = Manner(labels=labels, classes=classes, regression=regression, rules=rules)
+    manner = Manner(labels=labels, header=header, classes=classes, regression=regression, rules=rules)
     with in_memory(name_or_path):
         parts = read(name_or_path, manner)
         return assemble(
@@ -111,6 +114,7 @@ def load_unscaled(
     classes: int | None = None,
     validation_fraction: float = 0.0,
     labels: str | None = None,
+    header: Header | None = None,
     rules: Rules = TODAY,
     names: Sequence[str] | None = None,
     columns: Sequence[str] = (),
@@ -124,7 +128,7 @@ def load_unscaled(
         UsageError, DataError: as `load`; or there is a label that is none of `names`.
     """
     learnt = Learnt(tuple(columns), label_column) if columns else None
-    manner = Manner(labels=labels, classes=classes, names=names, learnt=learnt, rules=rules)
+    manner = Manner(labels=labels, header=header, classes=classes, names=names, learnt=learnt, rules=rules)
     with in_memory(name_or_path):
         return divide(
             name_or_path,
@@ -162,12 +166,14 @@ def read(name_or_path: str, manner: Manner) -> Parts:
     if name_or_path in SOURCES:
         if manner.labels is not None:
             notice(f"{name_or_path} has labels of its own: '{manner.labels}' is not used.")
+        if manner.header is not None:
+            notice(f"{name_or_path} is no table of text: header '{manner.header}' is not used.")
         return SOURCES[name_or_path]()
     path = existing(name_or_path)
     if manner.rules == 1 and path.suffix.lower() in ENDINGS:
         return read_formerly(path, regression=manner.regression)
     with read_earlier(manner.rules != TODAY):
-        content = content_of(path, manner.labels, manner.learnt, former=manner.rules != TODAY)
+        content = content_of(path, manner.labels, manner.learnt, former=manner.rules != TODAY, header=manner.header)
     for sentence in content.notes:
         notice(sentence)
     if manner.rules == 1:

@@ -35,6 +35,7 @@ def own_data(config: Config) -> Division:
         classes=options.classes,
         validation_fraction=options.validation_fraction,
         labels=options.labels,
+        header=options.header,
         rules=config.run.rules,
     )
 

@@ -4,11 +4,13 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
+from pathlib import Path
 from typing import Literal
 
 import torch
 
 from anabranch.data import Division, Examples, Note, Preparation, Scale, Scaling, fit, load_unscaled
+from anabranch.data.formats.catalogue import ending
 from anabranch.errors import DataError, UsageError, flag
 from anabranch.finished.learnt import learnt, own_data, scaling_for
 from anabranch.options.config import Config
@@ -108,6 +110,7 @@ def other_part(
         data,
         seed=config.training.seed,
         test_fraction=test_fraction,
+        header=config.data.header if ending(Path(data)) == ending(Path(config.data.data)) else None,
         names=own.class_names if own and own.class_names else None,
         columns=own.columns if own else (),
         label_column=own.label_column if own else None,

@@ -9,6 +9,7 @@ import tyro
 
 from anabranch.data import TODAY, Rules, Scale
 from anabranch.data.augmentation.description import Augmentation
+from anabranch.data.formats.content import Header
 from anabranch.fields import Usual
 from anabranch.models import Activation, Start, VisibleUnits
 from anabranch.objectives import Outputs, Precision
@@ -41,6 +42,8 @@ class DataOptions:
     docs/data.md lists all."""
     labels: Annotated[str | None, tyro.conf.arg(metavar="COLUMN")] = None
     """Where the labels are, unless the file's own names tell: a column's name, first, last, or an array's name."""
+    header: Annotated[Header | None, tyro.conf.arg(metavar="{yes,no}")] = None
+    """Whether a table of text has a row with its columns' names; what its rows tell unless given."""
     test_fraction: float = 0.2
     """Part held out for testing, where the data have no test part of their own."""
     validation_fraction: float = 0.0

@@ -107,6 +107,7 @@ def load_data(config: Config, display: Display) -> Dataset:
     dataset = load(
         options.data,
         labels=options.labels,
+        header=options.header,
         rules=config.run.rules,
         seed=config.training.seed,
         test_fraction=options.test_fraction,

@@ -8,6 +8,8 @@ import os
 import random
 from pathlib import Path
 
+import pandas as pd
+
 from anabranch.data.formats.tables.delimited import read_table
 from anabranch.errors import AnabranchError
 
@@ -37,10 +39,15 @@ def written(path: Path, dice: random.Random) -> tuple[list[list[float]], list[st
     n, width = dice.randint(8, 80), dice.randint(1, 9)
     columns, classes = [column(dice, n) for _ in range(width)], dice.sample(WORDS, dice.randint(2, 4))
     labels = [dice.choice(classes) for _ in range(n)]
+    if dice.random() < 0.2 and labels.count(labels[0]) > 4:  # sorted by size, with a giant at the top
+        columns = [[1000 * max(each), *each[1:]] for each in columns]
     separator = dice.choice([",", ",", ";", "\t", "|"])
     comma = separator in ";\t" and dice.random() < 0.5
     texts = [[repr(value).replace(".", ",") if comma else repr(value) for value in each] for each in columns]
     rows = [list(cells) for cells in zip(*texts, labels, strict=True)]
+    if width > 1 and dice.random() < 0.05:  # a gap, which nothing may fill or pass over
+        row, at = dice.randrange(n), dice.randrange(width)
+        rows[row][at], columns[at][row] = dice.choice(["", "NA", "?"]), float("nan")
     head = [] if dice.random() < 0.2 else [[*names(dice, width), "class"]]
     if head and width > 1 and dice.random() < 0.2:
         head = [["Our measurements", *[""] * width], [""] * (width + 1), *head]
@@ -50,7 +57,12 @@ def written(path: Path, dice: random.Random) -> tuple[list[list[float]], list[st
     quoting = dice.choice([csv.QUOTE_MINIMAL, csv.QUOTE_ALL, csv.QUOTE_NONNUMERIC])
     with path.open("w", encoding=dice.choice(["utf-8", "utf-8-sig", "utf-16"]), newline="") as file:
         ends = dice.choice(["\n", "\r\n"])
-        csv.writer(file, delimiter=separator, quoting=quoting, lineterminator=ends).writerows(table)
+        if dice.random() < 0.25:
+            frame = pd.DataFrame(dict(enumerate([*columns, labels])))
+            header, decimal = head[-1] if head else False, "," if comma else "."
+            frame.to_csv(file, sep=separator, decimal=decimal, header=header, index=False, lineterminator=ends)
+        else:
+            csv.writer(file, delimiter=separator, quoting=quoting, lineterminator=ends).writerows(table)
     return [list(values) for values in zip(*columns, strict=True)], labels
 
 

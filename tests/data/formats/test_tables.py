@@ -394,7 +394,8 @@ def test_names_that_pandas_gives(tmp_path: Path) -> None:
         found = read_table(tmp_path / "table.csv", "none")
         assert np.array_equal(found.x, values)
         assert found.notes[0] == (
-            f"{tmp_path / 'table.csv'}: the first row numbers the columns, and is taken for their names."
+            f"{tmp_path / 'table.csv'}: the first row ({', ' * index}0, 1, 2) is taken for the columns' names: "
+            "if it is an example, use --header no."
         )
 
 

@@ -8,13 +8,13 @@ from anabranch.data.formats.arrays.hdf5 import read_hdf5
 from anabranch.data.formats.arrays.matlab import read_mat
 from anabranch.data.formats.arrays.numpy_files import read_npy, read_npz
 from anabranch.data.formats.arrays.torch_files import read_safetensors, read_torch
-from anabranch.data.formats.content import Content, Learnt, Reader, TableReader
+from anabranch.data.formats.content import Content, Header, Learnt, Reader, TableReader
 from anabranch.data.formats.pictures.cifar import is_cifar, read_cifar_file
 from anabranch.data.formats.pictures.folder import read_folder
 from anabranch.data.formats.pictures.idx import read_idx_file
 from anabranch.data.formats.pictures.idx_names import is_idx
 from anabranch.data.formats.tables.refused import REFUSED
-from anabranch.errors import UsageError
+from anabranch.errors import UsageError, flag
 
 
 def _table(module: str, name: str) -> TableReader:
@@ -47,15 +47,22 @@ FORMATS: dict[str, Reader] = {
 PACKED = (".gz", ".bz2", ".xz", ".zip")  # of text; what else is compressed, its reader knows
 
 
-def content_of(path: Path, labels: str | None, learnt: Learnt | None = None, *, former: bool = False) -> Content:
+def content_of(
+    path: Path, labels: str | None, learnt: Learnt | None = None, *, former: bool = False, header: Header | None = None
+) -> Content:
     """What a file or folder holds; `labels` as of `Reader`, `learnt` as of `TableReader`.
 
-    A `former` run has its tables of text read as then.
+    A `former` run has its tables of text read as then. `header` says whether such a table has names.
 
     Raises:
         UsageError: it is of no known kind, cannot be read, or has no such labels.
         DataError: it is damaged, or holds no features.
     """
+    if header is not None:
+        if path.is_dir() or (ending(path) in FORMATS and ending(path) not in OF_TEXT):
+            raise UsageError(f"{flag('header')} is for tables of text, which {path} is not: leave it out.")
+        told: TableReader = import_module("anabranch.data.formats.tables.delimited").with_header(header)
+        return told(path, labels, learnt)
     if path.is_dir():
         if (marker := next((name for name in REFUSED if (path / name).is_file()), None)) is not None:
             raise UsageError(REFUSED[marker].format(path=path, name=str(path)))

@@ -2,10 +2,13 @@
 
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Protocol
+from typing import Literal, Protocol
 
 from anabranch.data.origin import Origin
 from anabranch.data.tensors import Array
+
+Header = Literal["yes", "no"]
+"""Whether a table of text has a row with the names of its columns."""
 
 
 @dataclass(frozen=True, eq=False)

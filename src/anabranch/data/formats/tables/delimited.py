@@ -3,6 +3,7 @@
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from itertools import chain
 from pathlib import Path
 from typing import IO, Any
@@ -10,7 +11,7 @@ from typing import IO, Any
 import numpy as np
 import pandas as pd
 
-from anabranch.data.formats.content import Content, Learnt
+from anabranch.data.formats.content import Content, Header, Learnt, TableReader
 from anabranch.data.formats.tables.beside import content
 from anabranch.data.formats.tables.detection import detect
 from anabranch.data.formats.tables.layout import Layout, lines_of, records, trimmed
@@ -63,6 +64,11 @@ def read_table(
             return _with_doubts(found, path, encoding) if encoding in LEGACY else found
     name = marked.removesuffix("-sig").upper()
     raise DataError(f"{path} is marked as {name}, and has other letters too: save it again as UTF-8.")
+
+
+def with_header(header: Header) -> TableReader:
+    """The reader of tables that are said to have names, or none."""
+    return partial(read_table, detect=partial(detect, header=header))
 
 
 def _encodings(marked: str) -> tuple[str, ...]:
@@ -158,7 +164,7 @@ class _Written:
 
     def _body(self, file: IO[bytes]) -> Iterator[str]:
         """The rows below the header."""
-        passed = list[str]()
+        passed = list(self._layout.titles)
         below = self._layout.rows_of(self._below(file), passed)
         last = next(below, "")
         for block in below:

@@ -6,10 +6,11 @@ the rows, and lines that fit nowhere. The reading that leaves least unexplained 
 
 import re
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import islice
 
+from anabranch.data.formats.content import Header
 from anabranch.data.formats.tables.header import (
     MOST_ABOVE,
     Column,
@@ -17,7 +18,7 @@ from anabranch.data.formats.tables.header import (
     names_in_comment,
     names_of_another_length,
 )
-from anabranch.data.formats.tables.layout import SEPARATORS, Layout, lines_of, records, trimmed
+from anabranch.data.formats.tables.layout import BLANKS, SEPARATORS, Layout, lines_of, records, trimmed
 from anabranch.data.formats.tables.numerals import any_number, decimal_signs, is_date, is_missing
 
 _EXCEL = re.compile(r'"?sep=(.)"?[;,\t]*\n', re.IGNORECASE)
@@ -25,6 +26,7 @@ _ARFF = re.compile(r"^@data\b", re.IGNORECASE | re.MULTILINE)
 _ATTRIBUTE = re.compile(r"@attribute\s+(?:'([^']*)'|\"([^\"]*)\"|([^\s{]+))", re.IGNORECASE)
 _ENOUGH = 400  # rows that are looked at
 _TELLING = 200  # columns that are looked at, or some more
+_CALLED = {BLANKS: "blanks", "\t": "tabs"}
 _BETTER = 1.02  # a separator that comes later must explain so much more
 
 
@@ -36,9 +38,13 @@ class _Reading:
     rows: tuple[list[str], ...] = ()
     score: float = 0.0
 
+    @property
+    def numbers(self) -> int:
+        return sum(any_number(cell) is not None for cells in self.rows for cell in cells)
 
-def detect(text: str) -> Layout:
-    """How the table is written whose first lines these are."""
+
+def detect(text: str, header: Header | None = None) -> Layout:
+    """How the table is written whose first lines these are; `header` says whether it has names, if that is known."""
     lines, names, quote = lines_of(text), tuple[str, ...](), '"'
     if arff := _ARFF.search(text):
         begin = text.count("\n", 0, arff.end()) + 1
@@ -48,16 +54,32 @@ def detect(text: str) -> Layout:
     if marked := _EXCEL.fullmatch(lines[first]) if lines else None:
         lines[first] = "\n"
     best = _Reading(Layout(quote=quote, before=len(lines)))
-    for separator in [marked[1]] if marked else SEPARATORS:
-        reading = _explained(lines, Layout(separator, quote))
+    separators = [marked[1].replace(" ", BLANKS)] if marked else SEPARATORS
+    readings = [_explained(lines, Layout(separator, quote), "no" if arff else header) for separator in separators]
+    tabbed = next((one for one in readings if one.layout.separator == "\t" and one.layout.width > 1), None)
+    if tabbed and not marked and readings[-1].numbers <= tabbed.numbers > 0:
+        readings.pop()  # blanks would part the words of its cells, and no more
+    for reading in readings:
         if reading.score > _BETTER * best.score:
             best = reading
     decimal = "," if decimal_signs(cell for cells in best.rows for cell in cells) == {","} else "."
-    found = best.layout
+    found = replace(best.layout, notes=(*best.layout.notes, *_rivals(best, readings)))
     return replace(found, decimal=decimal, names=names if len(names) == found.width > 0 else found.names)
 
 
-def _explained(lines: list[str], layout: Layout) -> _Reading:
+def _rivals(best: _Reading, readings: Sequence[_Reading]) -> Iterator[str]:
+    """A sentence on each reading that has other values, and fits as well: `1 500,2 300` has 2 numbers, or 3."""
+    taken = best.layout
+    for other in readings:
+        if _BETTER * other.score > best.score and other.layout.width > 1 and other.rows != best.rows:
+            one, another = (_CALLED.get(each.separator, f"'{each.separator}'") for each in (taken, other.layout))
+            yield (
+                f"it is parted at {one} into {taken.width} columns, but may have {other.layout.width} at {another}: "
+                f"for these, add a first line 'sep={other.layout.separator.replace(BLANKS, ' ')}'"
+            )
+
+
+def _explained(lines: list[str], layout: Layout, header: Header | None) -> _Reading:
     """The most complete reading with this separator."""
     found = list(islice(records(lines, layout.separator, layout.quote), _ENOUGH))
     width, ragged = _width([cells for _, cells in found])
@@ -73,9 +95,15 @@ def _explained(lines: list[str], layout: Layout) -> _Reading:
     found = [row for row in found if not layout.is_comment(row[1])]
     rows = [row for row in rows if not layout.is_comment(row[1])]
     above = [row for row in found if row[0] < rows[0][0]] if rows else []
-    begin, names, notes = find_header([cells[:width] for _, cells in rows], places, columns)
-    if begin == 0 and above and all(any_number(cell) is None for cell in above[-1][1]):
-        names, notes = names_of_another_length(above[-1][1], [cells for _, cells in rows], layout.separator)
+    # A line of words above the rows, with more or fewer cells than they, may have the names, too.
+    words = above[-1][1] if above and all(any_number(cell) is None for cell in above[-1][1]) else []
+    said = None if header == "yes" and len(trimmed(words)) > 1 else header
+    begin, named, notes = find_header([cells[:width] for _, cells in rows], places, columns, said)
+    names = None if named is None else tuple(rows[named][1][:width])
+    titles = [*above, *(row for at, row in enumerate(rows[:begin]) if at != named)]
+    if begin == 0 and words and header != "no":
+        names, more = names_of_another_length(words, [cells for _, cells in rows], layout.separator)
+        notes, titles = (more, titles[:-1]) if names or more else (notes, titles)
     before = rows[begin][0] if begin < len(rows) else len(lines)
     if names is None and above and sum(any_number(cell) is not None for cell in above[-1][1]) > 1:
         before = above[-1][0]  # a row as others are, but with too many or too few cells
@@ -84,10 +112,11 @@ def _explained(lines: list[str], layout: Layout) -> _Reading:
     values = tuple([cells[at] for at in places] for _, cells in rows[begin:])
     odd = sum(line >= before for line, _ in found) - len(values)
     explained = len(rows) / (len(rows) + 0.3 * len(above) + 2 * odd) * (1 if width > 1 else 0.01)
-    named = 1 if names else 0.5 if above or begin else 0.95  # a line above the rows is a header, more often than not
-    score = explained**2 * named * _cleanness(values or tuple(cells for _, cells in rows))
+    headed = 1 if names else 0.5 if above or begin else 0.95  # a line above the rows is a header, more often than not
+    score = explained**2 * headed * _cleanness(values or tuple(cells for _, cells in rows))
     width = len(names or ()) or width  # the last columns may be empty, and not written; or the rows are wrong
-    return _Reading(replace(layout, width=width, names=names, before=before, notes=notes), values, score)
+    passed = tuple(lines[line].strip() for line, _ in titles if line < before)
+    return _Reading(replace(layout, width=width, names=names, before=before, notes=notes, titles=passed), values, score)
 
 
 def _width(rows: Sequence[list[str]]) -> tuple[int, bool]:

@@ -1,20 +1,21 @@
 """Where the rows of a table begin, and the names of its columns.
 
 A row is a header if its cells are strange in their columns: words above numbers, numbers far from all others, a word
-that never comes again.
+that never comes again. Where numbers may be names as well as values, a note names both readings.
 """
 
 from collections import Counter
 from collections.abc import Sequence
 from itertools import pairwise
 
+from anabranch.data.formats.content import Header
 from anabranch.data.formats.tables.layout import BLANKS, COMMENT, SEPARATORS, records, trimmed
 from anabranch.data.formats.tables.numerals import any_number, is_missing, is_number
 
 MOST_ABOVE = 10  # rows that may be titles, names and units
 _ENOUGH = 400  # values that are looked at
 _SHOWN = 5  # cells, in a sentence
-_NUMBERED = "the first row numbers the columns, and is taken for their names"
+_BY_CHANCE = 4  # fewer numbers than these may well rise evenly by chance
 
 
 class Column:
@@ -45,54 +46,68 @@ class Column:
 
 
 def find_header(
-    rows: list[list[str]], places: range, columns: list[Column]
-) -> tuple[int, tuple[str, ...] | None, tuple[str, ...]]:
-    """Where the rows of values begin, the columns' names if there are any, and what was decided.
+    rows: list[list[str]], places: range, columns: list[Column], header: Header | None
+) -> tuple[int, int | None, tuple[str, ...]]:
+    """Where the rows of values begin, which row has the columns' names if one has, and what is in doubt.
 
     Args:
         rows: with as many cells as there are columns.
         places: of the `columns` that are looked at.
         columns: what is usual in these.
+        header: whether a row has names, if somebody has said so.
     """
-    width, begin = len(rows[0]) if rows else 0, 0
-    some = [[cells[at] for at in places] for cells in rows]
-    while begin <= min(MOST_ABOVE, len(rows) - 1) and _is_above(some[begin], columns, last=begin == len(rows) - 1):
+    some = [[cells[at] for at in places] for cells in rows[: MOST_ABOVE + 2]]
+    begin = 0
+    while begin < len(some[: MOST_ABOVE + 1]) and _is_words(some[begin], columns, last=begin == len(rows) - 1):
         begin += 1
-    if begin == 0:
-        counts = len(rows) > 1 and counts_columns(rows[0], rows[1])
-        return (1, tuple(rows[0]), (_NUMBERED,)) if counts else (0, None, ())
     # Below the names there may be a row of units, and above them titles: both say less.
-    above = max(range(begin), key=lambda at: len({*rows[at]} - {""}))
-    names = trimmed(rows[above])
-    values = sum(
-        column.numeric and any_number(name) is not None for name, column in zip(some[above], columns, strict=True)
-    )
-    if (values and not _rises(names)) or len(names) == 1 < width:
-        title = f"line {begin} is taken for a title: '{', '.join(names[:_SHOWN])}'"  # 150, 4, setosa, versicolor
-        return begin, None, (title,) if values else ()
-    return begin, (*names, *[""] * (width - len(names))), (_NUMBERED,) if values else ()
+    named = max(range(begin), key=lambda at: len({*rows[at]} - {""}), default=None)
+    if named is not None and not len(trimmed(rows[named])) == 1 < len(rows[named]):
+        if header == "no":
+            return named, None, ()
+        values = any(c.numeric and any_number(name) is not None for name, c in zip(some[named], columns, strict=True))
+        title = values and not header and _signs_of_names(some[named], columns) < 2  # 150, 4, setosa, versicolor
+        return begin, None if title else named, ()
+    if header or begin + 1 >= len(rows):
+        return (begin + 1, begin, ()) if header == "yes" and rows[begin:] else (begin, None, ())
+    first = f"the first row ({', '.join(rows[begin][:_SHOWN])}{', …' * (len(rows[begin]) > _SHOWN)}) is taken for"
+    signs = _signs_of_names(some[begin], columns)
+    if signs > 1 or counts_columns(rows[begin], rows[begin + 1]):
+        return begin + 1, begin, (f"{first} the columns' names: if it is an example, use --header no",)
+    return begin, None, (f"{first} an example: if it has the columns' names, use --header yes",) * signs
 
 
-def _is_above(cells: list[str], columns: list[Column], *, last: bool) -> bool:
-    """Whether a row is strange among all others; or, where there is no other, has no number."""
+def _is_words(cells: list[str], columns: list[Column], *, last: bool) -> bool:
+    """Whether a row has words that are strange among all others; or, where there is no other, has no number."""
     if last:
         return all(any_number(cell) is None for cell in cells)
     if len(columns) > 2 and len(trimmed(cells)) == 1 and columns[0].strangeness(cells[0]) >= 0:
         return True  # a title
-    found = [column.strangeness(cell) for column, cell in zip(columns, cells, strict=False)]
-    if _rises(cells) and max(found) > 0:
-        return True
-    of_numbers = [each for each, column in zip(found, columns, strict=False) if column.numeric]
-    if of_numbers and max(of_numbers) < 1 and (min(of_numbers) < 0 or columns[0].size < MOST_ABOVE):
-        return False  # its numbers belong here, however rare its words are, or nobody can tell
-    return sum(found) > 0
+    pairs = list(zip(columns, cells, strict=True))
+    if any(column.numeric for column in columns):
+        if all(is_missing(cell) or any_number(cell) is not None for column, cell in pairs if column.numeric):
+            return False  # however far out they are: tables are sorted by size
+        classes = [column.seen[cell] > 1 for column, cell in pairs if not column.numeric and column.size]
+        if classes and all(classes):
+            return False  # an example with faults
+    return sum(column.strangeness(cell) for column, cell in pairs) > 0
 
 
-def _rises(cells: Sequence[str]) -> bool:
-    """Whether numbers rise by the same step, as wavelengths and years do; words may stand beside them."""
-    found = [value for cell in cells if (value := any_number(cell)) is not None]
-    steps = {round(after - before, 6) for before, after in pairwise(found)}
-    return len(found) > 2 and 2 * len(found) >= len(cells) and len(steps) == 1 and steps.pop() > 0
+def _signs_of_names(cells: list[str], columns: list[Column]) -> int:
+    """How many things say that a row of numbers has names, as wavelengths and years are.
+
+    They rise; they are strange in their columns; a word beside them never comes again.
+    """
+    values = [value for cell in cells if (value := any_number(cell)) is not None]
+    steps = {round(after - before, 6) for before, after in pairwise(values)}
+    found = [(column.numeric, column.strangeness(cell)) for column, cell in zip(columns, cells, strict=True)]
+    numbers, words = ([each for numeric, each in found if numeric == kind] for kind in (True, False))
+    if not numbers or (words and max(words) < 0):
+        return 0
+    rising, even, many = len(values) > 2 and min(steps) > 0, len(steps) == 1, columns[0].size >= MOST_ABOVE
+    strange = max(numbers) > 0 if rising and even else many and min(numbers) >= 0 < sum(numbers)
+    unique = sum(words) > 0 and (strange or (rising and (even or many)))
+    return strange + unique + (rising and (strange or (even and (unique or len(values) >= _BY_CHANCE))))
 
 
 def counts_columns(cells: list[str], below: list[str]) -> bool:

@@ -32,6 +32,7 @@ class Layout:
         ragged: whether empty cells at the end of a row may be missing.
         numeric: whether the first column has numbers: then no row begins with the mark of a comment.
         notes: sentences about what was decided.
+        titles: lines above the rows that are neither names nor comments.
     """
 
     separator: str = ","
@@ -44,6 +45,7 @@ class Layout:
     ragged: bool = False
     numeric: bool = False
     notes: tuple[str, ...] = ()
+    titles: tuple[str, ...] = ()
 
     def is_comment(self, cells: Sequence[str]) -> bool:
         """Whether cells are a comment, and no row: they begin with its mark, and are too many or too few for one.
