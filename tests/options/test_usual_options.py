@@ -6,7 +6,7 @@ import pytest
 
 from anabranch.cli.options import Arguments, as_config, parse
 from anabranch.options.config import Config
-from anabranch.options.usual import with_usual
+from anabranch.options.tables import with_usual
 
 
 def options(*arguments: str) -> Config:

@@ -43,7 +43,7 @@ from anabranch.system.started import started_ranks
 from anabranch.training.autodtype import decided
 from anabranch.training.run import resolve
 from anabranch.training.samedata import check_noted
-from anabranch.training.session import load_data, with_dtype
+from anabranch.training.session import load_data
 from anabranch.wording import counted, quoted
 
 TERMS = "terms.json"
@@ -113,12 +113,8 @@ def main(arguments: Sequence[str]) -> int:
 def _usual() -> Config:
     """Defaults that end in minutes where those of `train` would take hours, times all strategies, rates and seeds."""
     config = Config()
-    return dataclasses.replace(
-        config,
-        data=dataclasses.replace(config.data, validation_fraction=0.1),
-        model=dataclasses.replace(config.model, model="mlp"),
-        parallel=dataclasses.replace(config.parallel, workers=WORKERS, world="simulated", threads=1),
-        training=dataclasses.replace(config.training, epochs=10),
+    return config.changed(
+        validation_fraction=0.1, model="mlp", workers=WORKERS, world="simulated", threads=1, epochs=10
     )
 
 
@@ -141,7 +137,7 @@ def _terms(options: CompareArguments, folder: Path) -> Terms:
         contenders=contenders(options.strategies, options.parallel.workers),
         world="mpi" if world == "mpi" else "simulated",
         place=() if world == "mpi" else _place(options),
-        options=shared_words(with_dtype(config, precision)),
+        options=shared_words(config.changed(dtype=precision)),
         epochs=config.training.epochs,
         rate=config.training.learning_rate,
         budget=options.budget,

@@ -11,8 +11,7 @@ import tyro
 from anabranch.errors import UsageError
 from anabranch.options.config import Config
 from anabranch.options.settled import with_scale
-from anabranch.options.tables import PRESETS, preset, read_toml, updated
-from anabranch.options.usual import with_usual
+from anabranch.options.tables import PRESETS, preset, read_toml, updated, with_usual
 from anabranch.records.folder import RunFolder, saved_config
 from anabranch.system.started import own_rank
 

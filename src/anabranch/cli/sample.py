@@ -3,7 +3,7 @@
 import json
 import math
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -140,7 +140,7 @@ def _data(options: Arguments, trained: Trained, display: Display) -> Selection |
     """The run's training data; None where they cannot be read and are not needed."""
     config = trained.config
     if options.data is not None:
-        config = replace(config, data=replace(config.data, data=options.data))
+        config = config.changed(data=options.data)
     try:
         return own_part(config, "train", width=trained.inputs, noted=trained.folder.noted_data())
     except AnabranchError as error:

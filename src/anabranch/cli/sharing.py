@@ -74,7 +74,7 @@ def simulated(
             f"{flag('split')} auto is for one number of processes, and these are {len(counts)}: give one, as in "
             f"{flag('workers')} 8."
         )
-    asked = replace(config, parallel=replace(config.parallel, workers=counts[0]))
+    asked = config.changed(workers=counts[0])
     found = choice(asked, counts[0], cluster, per_node, None)
     display = make_display()
     for line in wrapped(told(found), COLUMNS):

@@ -3,7 +3,6 @@
 import argparse
 import json
 from collections.abc import Sequence
-from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -20,8 +19,8 @@ from anabranch.cluster.toml import is_kept
 from anabranch.comm.ledger import Ledger
 from anabranch.data import Dataset
 from anabranch.errors import CheckpointError, UsageError, flag
-from anabranch.options.config import Config, ParallelOptions
-from anabranch.options.sharing import check_data_servers
+from anabranch.options.checks import check_before_launch
+from anabranch.options.config import TERMS, Config
 from anabranch.options.tables import tables
 from anabranch.records.folder import RunFolder, default_path, saved_config
 from anabranch.records.progress import make_display
@@ -30,7 +29,7 @@ from anabranch.simulate.pictures import draw_sweep, draw_timeline
 from anabranch.simulate.plan import make_stage, undisturbing, unpriced
 from anabranch.simulate.relative import Row, place, relative, unused_network
 from anabranch.simulate.stage import Stage
-from anabranch.simulate.sweep import learning_table, parse_counts, timing_table, traced_count, with_workers
+from anabranch.simulate.sweep import learning_table, parse_counts, timing_table, traced_count
 from anabranch.simulate.timing import timed_tasks
 from anabranch.simulate.trace import write_trace
 from anabranch.system.environment import environment
@@ -39,7 +38,7 @@ from anabranch.system.launch import cores
 from anabranch.system.output import say
 from anabranch.system.started import started_ranks
 from anabranch.training.run import ResolvedRun, resolve
-from anabranch.training.session import load_data, with_dtype
+from anabranch.training.session import load_data
 from anabranch.wording import counted
 
 COUNTS = "1,2,4,8"
@@ -69,7 +68,7 @@ def main(arguments: Sequence[str]) -> int:
     checked, cluster = _checked(options), load_cluster(options.cluster)
     if is_open(checked):
         checked, counts = simulated(checked, counts, cluster, options.tasks_per_node)
-    check_data_servers(checked)
+    check_before_launch(checked)
     folder = Path(checked.run.out or default_path(checked))
     RunFolder(folder).check_no_run()
     results = ("--cluster", options.cluster, "cluster.toml"), ("--config", options.config, "options.toml")
@@ -116,8 +115,8 @@ def _stages(
     """Everything resolved and checked: the last count must not be refused hours after the first."""
     stages = []
     for workers in counts:
-        run = resolve(with_workers(config, workers, ""), dataset, cores(), make_display())
-        config = with_dtype(config, run.numerics.precision)  # decided once: the runs must not differ in it
+        run = resolve(config.changed(workers=workers, world="simulated", out=""), dataset, cores(), make_display())
+        config = config.changed(dtype=run.numerics.precision)  # decided once: the runs must not differ in it
         stage = make_stage(run, cluster, options.tasks_per_node)
         if options.timing_only:
             timed_tasks(run, stage.loads)
@@ -175,9 +174,8 @@ def _keep(folder: Path, options: SimulateArguments, config: Config, cluster: Clu
 
 def _ranks(config: Config) -> dict[str, Any]:
     """Options that change the time of a run, but not what it learns; None for the usual value, which old files lack."""
-    given, usual = config.parallel, ParallelOptions()
-    names = ("split", "cut", "microbatches", "recompute", "data_servers")
-    return {name: None if (value := getattr(given, name)) == getattr(usual, name) else value for name in names}
+    names, usual = [name for name, terms in TERMS.items() if terms.timing], Config()
+    return {name: None if config[name] == usual[name] else config[name] for name in names}
 
 
 def _is_kept(asked: dict[str, Any], path: Path) -> bool:
@@ -240,9 +238,9 @@ def _as_begun(config: Config, folder: Path) -> Config:
         return config
     begun = saved_config(runs[0])
     if begun.training.steps == "plain":  # as were those of releases that knew no others
-        config = replace(config, training=replace(config.training, steps="plain"))
-    config = replace(config, run=replace(config.run, rules=begun.run.rules))
-    return with_dtype(config, begun.training.dtype) if config.training.dtype == "auto" else config
+        config = config.changed(steps="plain")
+    config = config.changed(rules=begun.run.rules)
+    return config.changed(dtype=begun.training.dtype) if config.training.dtype == "auto" else config
 
 
 def take_counts(arguments: Sequence[str]) -> tuple[list[int], list[str]]:

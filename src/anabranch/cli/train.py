@@ -15,13 +15,12 @@ from anabranch.comm.base import Communicator
 from anabranch.comm.processes import PROCESSES, processes
 from anabranch.errors import AnabranchError, Interrupted, PeerLost, RunLost, UsageError
 from anabranch.options.config import Config
-from anabranch.options.derived import ranks, servers, span
 from anabranch.records.checkpoint import numbered
 from anabranch.records.folder import RunFolder, default_path, resumed_config, saved_config
 from anabranch.records.progress import Display, Standby, make_display
 from anabranch.records.summary import sentences
 from anabranch.records.whereabouts import check_there
-from anabranch.simulate.automatic import agreed, as_before
+from anabranch.simulate.automatic import agreed, decisions
 from anabranch.system.environment import environment
 from anabranch.system.files import write_json
 from anabranch.system.launch import cores, run_local, run_mpirun
@@ -74,7 +73,7 @@ def main(arguments: Sequence[str]) -> int:
     if options.resume is not None:
         folder = RunFolder(Path(options.resume))
         saved = saved_config(folder)
-        config = resumed_config(folder, saved, as_before(config, saved) if undecided else config)
+        config = resumed_config(folder, saved, config.changed(**decisions(saved)) if undecided else config)
     elif undecided:
         config = shared_out(config, options.cluster)
     if config.parallel.world == "mpi":
@@ -91,23 +90,23 @@ def main(arguments: Sequence[str]) -> int:
 
 def _launcher(config: Config) -> Callable[[Sequence[str]], int] | None:
     """What starts the ranks of a run by a command's words; None where it is one process, or they have been started."""
-    if config.parallel.world == "mpi" and joinable_ranks() < ranks(config):
-        serving, each = servers(config), span(config)
-        first = ranks(config) - config.parallel.data_servers
+    if config.parallel.world == "mpi" and joinable_ranks() < config.layout.ranks:
+        serving, each = config.layout.servers, config.layout.span
+        first = config.layout.ranks - config.parallel.data_servers
 
         def naming(rank: int) -> str:
             return named([rank], each, serving) if rank < first else f"rank {rank}, a data server,"
 
-        return partial(run_mpirun, ranks(config), surviving=serving > 0, naming=naming)
-    if config.parallel.world == "torch" and max(1, torch_ranks()) < ranks(config):
-        return partial(run_local, ranks(config))
+        return partial(run_mpirun, config.layout.ranks, surviving=serving > 0, naming=naming)
+    if config.parallel.world == "torch" and max(1, torch_ranks()) < config.layout.ranks:
+        return partial(run_local, config.layout.ranks)
     return None
 
 
 def _run(config: Config, *, resume: bool, undecided: bool) -> int:
     if config.parallel.world in PROCESSES:
         own = processes(config.parallel.world)
-        comm, own_cores = own.join(ranks(config)), own.own_cores()
+        comm, own_cores = own.join(config.layout.ranks), own.own_cores()
         check_same_options(config, comm)
         return run_rank(agreed(config, comm) if undecided else config, comm, own_cores, resume=resume)
     display = make_display()

@@ -1,12 +1,11 @@
 """A configuration as words of the command line."""
 
-import dataclasses
 from collections.abc import Sequence
 from typing import Any
 
 from anabranch.errors import UsageError
-from anabranch.options.config import Config
-from anabranch.options.usual import with_usual
+from anabranch.options.config import GROUP_OF, Config
+from anabranch.options.tables import with_usual
 
 OWN = frozenset(
     ("validation_fraction", "strategy", "workers", "world", "epochs", "learning_rate", "seed", "rules", "steps")
@@ -21,14 +20,9 @@ _GROUPS_OF_ALL = ("data", "model", "run")
 
 def shared_words(config: Config) -> tuple[str, ...]:
     """What `config` asks for beyond the defaults of `anabranch train`, without the options in OWN."""
-    words, defaults = list[str](), with_usual(Config(), config.model.model)
-    for group in dataclasses.fields(Config):
-        usual, asked = getattr(defaults, group.name), getattr(config, group.name)
-        for option in dataclasses.fields(asked):
-            value = getattr(asked, option.name)
-            if option.name not in OWN and value != getattr(usual, option.name):
-                words += _words(option.name, value)
-    return tuple(words)
+    usual = with_usual(Config(), config.model.model)
+    changed = [name for name in GROUP_OF if name not in OWN and config[name] != usual[name]]
+    return tuple(word for name in changed for word in _words(name, config[name]))
 
 
 def check_own(options: Sequence[str], name: str) -> None:
@@ -37,8 +31,7 @@ def check_own(options: Sequence[str], name: str) -> None:
     Raises:
         UsageError: naming the first.
     """
-    groups = [getattr(Config(), group) for group in _GROUPS_OF_ALL]
-    same = OWN | _OF_ALL | {option.name for group in groups for option in dataclasses.fields(group)}
+    same = OWN | _OF_ALL | {name for name, group in GROUP_OF.items() if group in _GROUPS_OF_ALL}
     for word in options:
         flag = word.partition("=")[0]
         if word.startswith("--") and flag[2:].removeprefix("no-").replace("-", "_") in same:

@@ -209,7 +209,7 @@ class NetworkClassifier(ClassifierMixin, Kept, BaseEstimator, ABC):
         offset = float(np.square(np.asarray(x.mean(axis=0), np.float64)).sum()) if x.ndim == 2 else 0.0
         config = settled(self._options(x, schedule), x.shape[0], offset=offset)
         tell_idle(x.shape[0], config.parallel.workers, find(config.parallel.strategy))
-        config = replace(config, training=replace(config.training, device=choice(self, "device", Device)))
+        config = config.changed(device=choice(self, "device", Device))
         return with_device(config, print if self.verbose else lambda _: None)
 
     def _one_epoch(self, config: Config, rows: Labelled, *, first: bool) -> Self:

@@ -30,6 +30,7 @@ from anabranch.estimators.rows import tell_range
 from anabranch.models import DBN, Activation
 from anabranch.notices import notice
 from anabranch.optim import RuleName, Schedule
+from anabranch.options.checks import check_pretraining
 from anabranch.options.config import (
     Config,
     Device,
@@ -41,7 +42,6 @@ from anabranch.options.config import (
 )
 from anabranch.options.model import ModelDescription
 from anabranch.options.phase import PhaseOptions
-from anabranch.options.unused import check_pretraining
 from anabranch.strategies import Shard, Strategy
 from anabranch.strategies.shard import Rows
 from anabranch.training.build import TABLE_LAYERS, build_network, with_classes

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Literal
@@ -14,7 +14,6 @@ from anabranch.data.formats.catalogue import ending
 from anabranch.errors import DataError, UsageError, flag
 from anabranch.finished.learnt import learnt, own_data, scaling_for
 from anabranch.options.config import Config
-from anabranch.options.derived import measured_on
 from anabranch.records.whereabouts import is_gone
 
 Part = Literal["train", "validation", "test"]
@@ -56,7 +55,7 @@ def own_part(
         UsageError: the run had no such part, or its data have changed since.
         UsageError, DataError: as `anabranch.data.load`.
     """
-    chosen: Part = part or measured_on(config)
+    chosen: Part = part or config.measured_on
     division = own_data(config)
     if width is not None and division.train.width != width:
         raise UsageError(
@@ -97,7 +96,7 @@ def other_part(
         UsageError, DataError: as `anabranch.data.load`.
     """
     if noted and is_gone(config) and (labels, test_fraction, scale) == (None, None, None):
-        moved = replace(config, data=replace(config.data, data=data))
+        moved = config.changed(data=data)
         with suppress(UsageError, DataError):
             return own_part(moved, part, width=width, noted=noted)
     own, reason = None, ""

@@ -1,21 +1,21 @@
 """The folder of a run that a program began: what was decided there, and on which cluster it is."""
 
-import dataclasses
 from pathlib import Path
-from typing import TypeVar
 
 from anabranch.cluster import Cluster, to_toml
 from anabranch.cluster.toml import is_kept
 from anabranch.errors import UsageError, flag
 from anabranch.fields import Usual
-from anabranch.options.config import Config, FineTuningOptions, ModelOptions, ParallelOptions, TrainingOptions
+from anabranch.options.config import (
+    GROUP_OF,
+    TERMS,
+    Config,
+)
 from anabranch.options.tables import stored_config
 from anabranch.records.folder import RunFolder
 from anabranch.system.environment import environment
 from anabranch.system.files import write_json, write_text
 from anabranch.training.device import tell_moved
-
-Table = TypeVar("Table", ModelOptions, ParallelOptions, TrainingOptions, FineTuningOptions)
 
 
 def as_decided(config: Config) -> Config:
@@ -28,27 +28,10 @@ def as_decided(config: Config) -> Config:
     if saved is None or not saved.is_file():
         return config
     then = stored_config(saved)
-    parallel, training = config.parallel, config.training
-    if parallel.server == "auto":
-        parallel = dataclasses.replace(parallel, server=then.parallel.server)
-    if training.dtype == "auto":
-        training = dataclasses.replace(training, dtype=then.training.dtype)
-    run = dataclasses.replace(config.run, rules=then.run.rules)
-    return dataclasses.replace(
-        config,
-        model=_with_open(config.model, then.model),
-        parallel=_with_open(parallel, then.parallel),
-        training=dataclasses.replace(_with_open(training, then.training), steps="plain"),
-        finetuning=_with_open(config.finetuning, then.finetuning),
-        run=run,
-    )
-
-
-def _with_open(options: Table, then: Table) -> Table:
-    """`options` with what `then` says of those that were left open, which suited the run when it began."""
-    names = [field.name for field in dataclasses.fields(options)]
-    left = {name for name in names if isinstance(getattr(options, name), Usual) or getattr(options, name) is None}
-    return dataclasses.replace(options, **{name: getattr(then, name) for name in left})
+    left = [name for name in TERMS if config[name] is None or isinstance(config[name], Usual)]
+    left = [name for name in left if GROUP_OF[name] != "data"]
+    left += [name for name in ("server", "dtype") if config[name] == "auto"]
+    return config.changed(**{name: then[name] for name in [*left, "rules"]}, steps="plain")
 
 
 def run_folder(config: Config, cluster: Cluster | None = None, *, resume: bool) -> RunFolder | None:

@@ -24,12 +24,9 @@ from anabranch.models import DBN
 from anabranch.objectives import Loss
 from anabranch.objectives.numerics import FLOAT32, Numerics
 from anabranch.options.config import Config
-from anabranch.options.derived import parts as parts_of
-from anabranch.options.derived import ranks, span, watched_fraction
 from anabranch.options.model import PROGRAM, ModelDescription
 from anabranch.options.phase import PhaseOptions
-from anabranch.options.tables import updated
-from anabranch.options.usual import with_usual
+from anabranch.options.tables import updated, with_usual
 from anabranch.records.folder import RunFolder
 from anabranch.records.progress import Display
 from anabranch.training.parts import Parts
@@ -127,7 +124,7 @@ class Given:
             tell_spread_targets()
         else:
             dataset = columns
-        sharing = None if span(config) == 1 else "split" if parts_of(config) is None else "parts"
+        sharing = None if config.layout.span == 1 else "split" if config.layout.parts is None else "parts"
         classifies = try_out(name, tried, dataset, _numerics(config), loss, module if several else None, sharing)
         return dataset, Parts(lambda *_: module, self.loss, classifies)
 
@@ -187,7 +184,7 @@ def as_config(given: Given, groups: dict[str, dict[str, Any]]) -> Config:
     said = {name: {k: v for k, v in table.items() if v is not None} for name, table in tables.items()}
     config = updated(with_usual(Config(), given.name), said, "fit")
     PhaseOptions.of(config.training).check_momenta()
-    if config.data.validation_fraction and not watched_fraction(config):
+    if config.data.validation_fraction and not config.watched_fraction:
         raise UsageError(
             f"{flag('validation_fraction')} is of what {flag('patience')} and {flag('keep')} best look at: give one of "
             "them, or the examples to measure errors on as test."
@@ -215,7 +212,7 @@ def resolved(config: Config, given: Given, own_cores: int, display: Display) -> 
 
 def _modules(config: Config) -> int:
     """How many this process trains."""
-    return 1 if config.parallel.world in PROCESSES else ranks(config)
+    return 1 if config.parallel.world in PROCESSES else config.layout.ranks
 
 
 def as_cluster(given: object) -> Cluster | None:

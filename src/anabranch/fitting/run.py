@@ -26,7 +26,6 @@ from anabranch.fitting.strategy import StrategyLike, named_strategy
 from anabranch.objectives import Loss
 from anabranch.optim import Decay, RuleName, Schedule
 from anabranch.options.config import Arithmetic, Config, Device, Kept, Steps, World
-from anabranch.options.derived import ranks
 from anabranch.records.checkpoint import load_world
 from anabranch.records.folder import RunFolder
 from anabranch.records.progress import Display, Silence, make_display
@@ -221,7 +220,7 @@ def _check_started(config: Config) -> None:
     there, launcher = joinable_ranks(), f"mpirun -n {asked} python"
     if world == "torch":
         there, launcher = max(1, torch_ranks()), f"torchrun --nproc-per-node {asked}"
-    if world in PROCESSES and not started_ranks() and there < ranks(config):
+    if world in PROCESSES and not started_ranks() and there < config.layout.ranks:
         raise UsageError(
             "no ranks were started, and a program that runs cannot start itself anew: start it by  "
             f"{launcher} script.py"

@@ -1,8 +1,9 @@
 """What a run is: every option with its default, as data. The same fields make the command line and `config.toml`."""
 
-from dataclasses import dataclass, field
+from collections.abc import Mapping
+from dataclasses import dataclass, field, fields, replace
 from functools import cached_property
-from typing import Annotated, Literal
+from typing import Annotated, Any, Literal, Self
 
 import torch
 import tyro
@@ -15,10 +16,13 @@ from anabranch.models import Activation, Start, VisibleUnits
 from anabranch.objectives import Outputs, Precision
 from anabranch.objectives.numerics import Numerics
 from anabranch.optim import WEIGHT_DECAY, Decay, RuleName, Schedule
+from anabranch.options.declaration import Terms, setting
+from anabranch.options.layout import RankLayout
 from anabranch.options.model import ModelDescription
 from anabranch.options.parallel import ParallelOptions as ParallelOptions
 from anabranch.options.parallel import World as World
 from anabranch.options.parallel import plain_strategies
+from anabranch.strategies.catalogue import Options, find
 
 StopRule = Literal["epochs", "convergence"]
 Kept = Literal["last", "best"]
@@ -27,6 +31,7 @@ Device = Literal["auto", "cpu", "cuda"]
 Steps = Literal["auto", "suited", "plain"]
 LayerObjective = Literal["contrastive", "denoising"]
 
+USUAL_VALIDATION = 0.1
 MOMENTUM = f"""\
 Of sgd. Unless given it is chosen, as --steps says: 0.9 for one process.
 With --steps plain it is 0 under {plain_strategies()}, as in their papers.
@@ -37,7 +42,7 @@ With --steps plain it is 0 under {plain_strategies()}, as in their papers.
 class DataOptions:
     """What to learn from."""
 
-    data: str = "digits"
+    data: str = setting("digits", local=True)
     """digits, mnist, coursera-digits, or a path: a table (.csv, …), arrays (.npz, .mat, …), or a folder of images.
     docs/data.md lists all."""
     labels: Annotated[str | None, tyro.conf.arg(metavar="COLUMN")] = None
@@ -77,13 +82,13 @@ class ModelOptions:
     """dbn:784-500-500-2000 (the input first), mlp:784-500-10, cnn:28x28-conv32@5-max2-512-10, lenet5, lenet5-softmax,
     cifar-quick, or module:function returning a torch module. Plain 'dbn', 'mlp' and 'cnn' fit the data: a dbn has
     three layers for pictures, one of 100 for tables. docs/convolutional.md lists the layers of a cnn."""
-    units: VisibleUnits = "bernoulli"
+    units: VisibleUnits = setting("bernoulli", "dbn")
     """Visible units of the lowest RBM; gaussian ones have --scale standard unless another is given."""
-    initial_std: float = Usual(0.01)
+    initial_std: float = setting(Usual(0.01), "dbn")
     """Standard deviation of the initial RBM weights. 0.1 for a DBN that learns in few steps, unless given."""
-    activation: Activation = "relu"
+    activation: Activation = setting("relu", "activation")
     """Units of an mlp or a cnn."""
-    mlp_start: Start = "fan-in"
+    mlp_start: Start = setting("fan-in", "mlp")
     """Initial weights of an mlp, uniform. fan-in: up to 1/sqrt(inputs) on either side of 0.
     glorot: up to sqrt(6/(inputs + outputs)), biases too. unit-interval: from 0 to 1, biases too."""
     outputs: Outputs = "softmax"
@@ -108,50 +113,50 @@ class TrainingOptions:
     batch_size: Annotated[int | None, tyro.conf.arg(metavar="INT")] = None
     """Examples of a minibatch, on each worker. 100 unless given. Less where the data are few:
     a 64th of those that are shared out, but at least 20 of one process, or 5 of a worker that steps by itself."""
-    optimizer: RuleName = "sgd"
+    optimizer: RuleName = setting("sgd", "update rule")
     """Update rule, as torch has it (adamw: with --weight-decay). Convolutional networks have
     a rule, a rate and a schedule of their own, unless others are given."""
-    learning_rate: float = Usual(0.1)
+    learning_rate: float = setting(Usual(0.1), "update rule")
     """At the start. Unless given it is chosen, as --steps says."""
-    steps: Steps = "auto"
+    steps: Steps = setting("auto", resumable=True)
     """How a run chooses what is left open of its learning rates, momenta, minibatches and clipping.
     suited: so that it learns with this update rule, strategy, number of workers and data.
     plain: the defaults, whatever is trained. auto: suited, but plain of a phase whose learning rate is given."""
-    momentum: Annotated[float | None, tyro.conf.arg(metavar="FLOAT", help=MOMENTUM)] = None
+    momentum: Annotated[float | None, tyro.conf.arg(metavar="FLOAT", help=MOMENTUM)] = setting(None, "update rule")
     early_momentum: Annotated[float | None, tyro.conf.arg(metavar="FLOAT")] = None
     """Of sgd, until --early-epochs have passed. 0.5, or --momentum where that is less, unless given."""
     early_epochs: int = 5
     """Length of the early phase, in epochs."""
-    schedule: Schedule = "constant"
+    schedule: Schedule = setting("constant", "update rule")
     """Course of the learning rate over the epochs."""
-    warm_up: Annotated[int, tyro.conf.arg(metavar="EPOCHS")] = 0
+    warm_up: Annotated[int, tyro.conf.arg(metavar="EPOCHS")] = setting(0, "update rule")
     """Epochs in which the learning rate rises linearly, before --schedule begins."""
-    clip_norm: Annotated[float | None, tyro.conf.arg(metavar="NORM")] = None
+    clip_norm: Annotated[float | None, tyro.conf.arg(metavar="NORM")] = setting(None, "update rule")
     """Scale gradients that are longer down to this norm before the update; inf: never. Workers that push gradients
     scale them before they do. Chosen as --steps says unless given."""
-    accumulate: Annotated[int, tyro.conf.arg(metavar="N")] = 1
+    accumulate: Annotated[int, tyro.conf.arg(metavar="N")] = setting(1, "update rule")
     """Make one update for so many minibatches, by the mean of their gradients."""
     decay: Decay = "all"
     """What the weight decay of adamw is for.
     weights: not for biases and normalisation, whose parameters have fewer than two dimensions."""
-    weight_decay: float = WEIGHT_DECAY
+    weight_decay: float = setting(WEIGHT_DECAY, "adamw")
     """Of adamw: times the learning rate, the part of itself by which a parameter shrinks in an update."""
-    weight_cost: float = 0.0002
+    weight_cost: float = setting(0.0002, "dbn")
     """L2 penalty on RBM weights."""
     penalty: float = 0.0
     """L2 penalty on the weights of an mlp or a module, not on biases.
     Its half times their squares, divided by the examples of a worker's own minibatch."""
-    pretraining: LayerObjective = "contrastive"
+    pretraining: LayerObjective = setting("contrastive", "dbn")
     """How the layers of a dbn learn.
     contrastive: as RBMs, by contrastive divergence.
     denoising: as autoencoders, which restore corrupted examples."""
-    corruption: float = 0.3
+    corruption: float = setting(0.3, "dbn", "denoising")
     """Of denoising: probability with which a value of an example is set to 0."""
-    gibbs_steps: int = 1
+    gibbs_steps: int = setting(1, "dbn", "contrastive")
     """k of CD-k and PCD-k."""
-    persistent: bool = False
+    persistent: bool = setting(False, "dbn", "contrastive")
     """Persistent contrastive divergence, with as many chains as a minibatch has examples."""
-    draw: Annotated[str | None, tyro.conf.arg(metavar="PARTS")] = None
+    draw: Annotated[str | None, tyro.conf.arg(metavar="PARTS")] = setting(None, "dbn", "contrastive")
     """Binary states in place of an RBM's probabilities; one of these, or reconstruction,outputs.
     reconstruction: of the visible units in the negative phase.
     outputs: of the hidden units, from which the next layer learns."""
@@ -160,10 +165,10 @@ class TrainingOptions:
     At their own pace that is the minibatches' loss, and epochs that one push has ended count as one."""
     tolerance: float = 0.01
     """The least fall of the error that counts, as a fraction of the error."""
-    patience: Annotated[int | None, tyro.conf.arg(metavar="EPOCHS")] = None
+    patience: Annotated[int | None, tyro.conf.arg(metavar="EPOCHS")] = setting(None, "network", "in step")
     """Early stopping: end after so many epochs without a new lowest loss on the validation part.
     That is held out of the training examples (--validation-fraction)."""
-    keep: Kept = "last"
+    keep: Kept = setting("last", "network", "in step")
     """Whose weights remain. best: those of the epoch with the lowest loss on the validation part."""
     seed: int = 0
     """Of everything: split, initial weights, order of the data, noise."""
@@ -171,7 +176,7 @@ class TrainingOptions:
     """bf16-mixed: bfloat16 matrix products with float32 weights.
     tf32: float32, whose factors a GPU rounds to 10 bits for its products; the CPU does not.
     auto: bf16-mixed where such products are at least 1.3 times as fast on this machine, else float32."""
-    device: Device = "cpu"
+    device: Device = setting("cpu", resumable=True, local=True)
     """cuda: a GPU for each process; simulated workers share one.
     auto: cuda where torch sees a GPU, else cpu."""
 
@@ -216,27 +221,27 @@ class FineTuningOptions:
     """Passes over the data; 0 leaves the network unsupervised. The most, with --finetune-stop convergence."""
     finetune_batch_size: Annotated[int | None, tyro.conf.arg(metavar="INT")] = None
     """As --batch-size."""
-    finetune_optimizer: RuleName = "sgd"
+    finetune_optimizer: RuleName = setting("sgd", "fine-tuning")
     """Update rule."""
-    finetune_learning_rate: float = Usual(0.5)
+    finetune_learning_rate: float = setting(Usual(0.5), "fine-tuning")
     """As --learning-rate."""
-    finetune_momentum: Annotated[float | None, tyro.conf.arg(metavar="FLOAT")] = None
+    finetune_momentum: Annotated[float | None, tyro.conf.arg(metavar="FLOAT")] = setting(None, "fine-tuning")
     """As --momentum."""
-    finetune_clip_norm: Annotated[float | None, tyro.conf.arg(metavar="NORM")] = None
+    finetune_clip_norm: Annotated[float | None, tyro.conf.arg(metavar="NORM")] = setting(None, "fine-tuning")
     """As --clip-norm."""
-    finetune_schedule: Schedule = "cosine"
+    finetune_schedule: Schedule = setting("cosine", "fine-tuning")
     """Course of the learning rate over the epochs."""
-    finetune_dropout: float = 0.0
+    finetune_dropout: float = setting(0.0, "fine-tuning")
     """Probability with which a hidden unit is left out of a step."""
-    finetune_stop: StopRule = "epochs"
+    finetune_stop: StopRule = setting("epochs", "fine-tuning")
     """convergence: until the RMS error of all patterns has not fallen by the tolerance for three epochs.
     At their own pace that is the minibatches' loss."""
-    finetune_tolerance: float = 0.01
+    finetune_tolerance: float = setting(0.01, "fine-tuning")
     """As --tolerance."""
-    finetune_strategy: Annotated[str | None, tyro.conf.arg(metavar="NAME")] = None
+    finetune_strategy: Annotated[str | None, tyro.conf.arg(metavar="NAME")] = setting(None, "fine-tuning")
     """--strategy unless given. Options of strategies are for whichever of the two has them;
     ranks that serve one phase stand aside in the other, if that needs none."""
-    finetune_workers: Literal["all", "one"] = "all"
+    finetune_workers: Literal["all", "one"] = setting("all", "fine-tuning")
     """one: the first worker alone, as De Filippo De Grazia et al. 2012 did."""
 
 
@@ -244,15 +249,15 @@ class FineTuningOptions:
 class RunOptions:
     """Where the results go."""
 
-    out: Annotated[str | None, tyro.conf.arg(metavar="DIR")] = None
+    out: Annotated[str | None, tyro.conf.arg(metavar="DIR")] = setting(None, resumable=True, local=True)
     """The run's folder, which must not exist or be empty; runs/DATA-MODEL-DATE unless given."""
     test_each_epoch: bool = False
     """Measure and record the test error after every epoch with labels, too."""
-    checkpoint_seconds: float = 10.0
+    checkpoint_seconds: float = setting(10.0, least=0, resumable=True)
     """Least time between checkpoints; they are written at the end of an epoch."""
-    tensorboard: bool = False
+    tensorboard: bool = setting(False, resumable=True)
     """Write event files for TensorBoard, too, into the run's folder."""
-    verbose: bool = False
+    verbose: bool = setting(False, resumable=True)
     """Show each rank's samples a second, and the share of its time in which it waited, after every epoch."""
     rules: Rules = TODAY
     """By which files are read and scaled, and options that are left open are decided.
@@ -269,3 +274,67 @@ class Config:
     training: tyro.conf.OmitArgPrefixes[TrainingOptions] = field(default_factory=TrainingOptions)
     finetuning: tyro.conf.OmitArgPrefixes[FineTuningOptions] = field(default_factory=FineTuningOptions)
     run: tyro.conf.OmitArgPrefixes[RunOptions] = field(default_factory=RunOptions)
+
+    def __getitem__(self, name: str) -> Any:
+        return getattr(getattr(self, GROUP_OF[name]), name)
+
+    def changed(self, **options: Any) -> Self:
+        """With other values of these `options`, whatever their groups."""
+        changes = {group: replace(getattr(self, group), **table) for group, table in grouped(options).items()}
+        return replace(self, **changes)
+
+    @cached_property
+    def layout(self) -> RankLayout:
+        """The run's ranks.
+
+        Raises:
+            UsageError: as `RankLayout.of`.
+        """
+        return RankLayout.of(self.parallel, self.strategy_names)
+
+    @property
+    def finetuning_strategy(self) -> str:
+        """By which a pretrained DBN is fine-tuned."""
+        return self.finetuning.finetune_strategy or self.parallel.strategy
+
+    @property
+    def finetuning_workers(self) -> int:
+        """How many fine-tune it."""
+        return 1 if self.finetuning.finetune_workers == "one" else self.parallel.workers
+
+    @property
+    def strategy_names(self) -> set[str]:
+        """All that the run has: one, or two where fine-tuning has its own."""
+        return {self.parallel.strategy, *([self.finetuning_strategy] if self.finetuning.finetune_epochs else [])}
+
+    def strategy_options(self, strategy: str) -> Options:
+        """What is said to `strategy` beside its update rule: all but what is for the run's other one alone."""
+        entry = find(strategy)
+        theirs = {name for other in self.strategy_names for name in find(other).takes} - set(entry.takes)
+        said = {name: value for name, value in self.parallel.of_strategy().items() if name not in theirs}
+        return Options(**said, hosting=self.layout.hosting if entry.hosted else None)
+
+    @property
+    def watched_fraction(self) -> float:
+        """The part of the training examples whose loss ends the run, or chooses its epoch; 0 where there is none."""
+        watching = self.training.patience is not None or self.training.keep == "best"
+        return (self.data.validation_fraction or USUAL_VALIDATION) if watching else 0.0
+
+    @property
+    def measured_on(self) -> Literal["test", "validation"]:
+        """The part on which the result is measured: never one that training has looked at."""
+        return "validation" if self.data.validation_fraction and not self.watched_fraction else "test"
+
+
+_FIELDS = [(group, option) for group, options in vars(Config()).items() for option in fields(options)]
+GROUP_OF = {option.name: group for group, option in _FIELDS}
+TERMS = {option.name: Terms.of(option) for _, option in _FIELDS}
+"""Of every option, in the order of `--help`."""
+
+
+def grouped(options: Mapping[str, Any]) -> dict[str, dict[str, Any]]:
+    """Values by the names of options, as the tables of `config.toml`."""
+    tables: dict[str, dict[str, Any]] = {}
+    for name, value in options.items():
+        tables.setdefault(GROUP_OF[name], {})[name] = value
+    return tables

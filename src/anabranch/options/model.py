@@ -1,19 +1,16 @@
 """What `--model` describes: its text, understood once."""
 
 from dataclasses import dataclass, field, replace
-from typing import Literal, get_args
 
 from anabranch.errors import UsageError, flag, unknown_name
 from anabranch.models.convolutional import Convolutional
+from anabranch.models.convolutional.catalogue import ARCHITECTURES
 from anabranch.system.imports import is_path
 
 PROGRAM = "python:"
 """Before the name of what a Python program gave as an object."""
 
-LayeredKind = Literal["dbn", "mlp"]
-PictureKind = Literal["cnn", "lenet5", "lenet5-softmax", "cifar-quick"]
-LAYERED: tuple[LayeredKind, ...] = get_args(LayeredKind)
-OF_PICTURES: tuple[PictureKind, ...] = get_args(PictureKind)
+LAYERED = ("dbn", "mlp")
 _MOST_UNITS = 999_999_999
 
 
@@ -30,7 +27,7 @@ class ModelDescription:
         name: of a function its Python path, module:function; of an object its class.
     """
 
-    kind: Literal[LayeredKind, PictureKind, "function", "object"]
+    kind: str
     sizes: tuple[int, ...] = ()
     name: str = ""
     network: Convolutional = field(default_factory=Convolutional)
@@ -43,29 +40,32 @@ class ModelDescription:
             UsageError: an unknown kind, or sizes that are none.
         """
         kind, _, rest = text.partition(":")
-        for layered in LAYERED:
-            if kind == layered:
-                return cls(layered, _sizes(text, rest) if rest else ())
-        for kind_of_pictures in OF_PICTURES:
-            if kind == kind_of_pictures:
-                return cls(kind_of_pictures, network=_network(text, rest))
+        if kind in LAYERED:
+            return cls(kind, _sizes(text, rest) if rest else ())
+        if kind in ARCHITECTURES:
+            return cls(kind, network=_network(text, rest))
         if text.startswith(PROGRAM):
             return cls("object", name=rest)
         if kind == "rbm":
             raise UsageError(f"an RBM is a dbn of one layer: use {flag('model')} dbn:{rest or '784-500'}.")
         if not is_path(text):
-            raise unknown_name("model", kind, [*LAYERED, *OF_PICTURES])
+            raise unknown_name("model", kind, [*LAYERED, *ARCHITECTURES])
         return cls("function", name=text)
 
     @property
     def layered(self) -> bool:
         """Whether it is one of ours, made from what it says of its layers."""
-        return self.kind in (*LAYERED, *OF_PICTURES)
+        return self.kind in (*LAYERED, *ARCHITECTURES)
 
     @property
     def of_pictures(self) -> bool:
         """Whether it is a convolutional network."""
-        return self.kind in OF_PICTURES
+        return self.kind in ARCHITECTURES
+
+    @property
+    def activated(self) -> bool:
+        """Whether `--activation` names its units."""
+        return self.kind == "mlp" or (self.of_pictures and isinstance(ARCHITECTURES[self.kind].layers, str))
 
     @property
     def outputs(self) -> int | None:

@@ -10,6 +10,7 @@ import tyro
 
 from anabranch.errors import UsageError, flag
 from anabranch.fields import Option, options_of
+from anabranch.options.declaration import setting
 from anabranch.server.partition import Placing
 from anabranch.split.plan import Cut
 from anabranch.strategies.catalogue import CATALOGUE
@@ -78,7 +79,9 @@ def plain_strategies() -> str:
 class _Workers:
     strategy: Annotated[str, tyro.conf.arg(help=_strategies())] = "averaging"
     every: int | None = None  # its place in `config.toml`; strategies declare the rest of it
-    workers: Annotated[int, tyro.conf.arg(help="Number of workers.")] = 1
+    workers: Annotated[int, tyro.conf.arg(help="Number of workers.")] = setting(
+        1, least=1, reason="training needs at least one worker"
+    )
     server: Annotated[
         str,
         tyro.conf.arg(
@@ -87,18 +90,18 @@ class _Workers:
             "ranks:S: on S ranks more, which serve them; a worker may die.\n"
             "auto: window, where a trial shows that it works; else ranks:1."
         ),
-    ] = "auto"
+    ] = setting("auto", "parameter server")
     shards: Annotated[
         Placing,
         tyro.conf.arg(
             help="Of what --server serves. contiguous: one shard an owner. hashed: shards of 1 MB, dealt out by their "
             "hashes, as in Project Adam."
         ),
-    ] = "contiguous"
+    ] = setting("contiguous", "parameter server")
     reassign: Annotated[
         bool,
         tyro.conf.arg(help="Let the others take over the examples of a worker that died; with server ranks."),
-    ] = False
+    ] = setting(False, "parameter server")
     data_servers: Annotated[
         int,
         tyro.conf.arg(
@@ -106,14 +109,14 @@ class _Workers:
             help="N ranks more, which read and augment pictures for the workers, and send them ahead.\n"
             "They pay with --world mpi or torch. Workers get the same pictures as without.",
         ),
-    ] = 0
+    ] = setting(0, least=0, timing=True)
     copies: Annotated[
         int,
         tyro.conf.arg(
             help="Of every shard, each on another rank that serves: with 2 or more any rank may die.\n"
             "Project Adam has 3."
         ),
-    ] = 1
+    ] = setting(1, "parameter server")
 
 
 if TYPE_CHECKING:
@@ -127,23 +130,27 @@ else:
 
 @dataclass(frozen=True)
 class _Processes:
-    world: World = "auto"
+    world: World = setting("auto", resumable=True)
     """single: one process. simulated: all workers in this process, in virtual time. mpi: real processes.
     torch: real processes without MPI, by torch.distributed (Gloo, on CPUs).
     auto: mpi under mpirun or srun, torch under torchrun, else single for one worker, else simulated."""
-    threads: Annotated[int | None, tyro.conf.arg(metavar="INT")] = None
+    threads: Annotated[int | None, tyro.conf.arg(metavar="INT")] = setting(
+        None, least=1, reason="a process needs at least one thread", local=True
+    )
     """Threads of each process; the machine's cores shared out unless given."""
-    split: Annotated[int | Literal["auto"], tyro.conf.arg(metavar="RANKS|auto")] = 1
+    split: Annotated[int | Literal["auto"], tyro.conf.arg(metavar="RANKS|auto")] = setting(
+        1, "no parts", least=1, timing=True
+    )
     """Ranks of each worker, which share out its network: for one that is too large, or too slow, for one process.
     auto: the cheapest way for --workers processes with --batch-size examples each, by a cluster's prices.
     It decides --workers, --cut and --microbatches; the examples of an update stay as many."""
-    cut: Cut = "units"
+    cut: Cut = setting("units", "no parts", "split", timing=True)
     """By what. units: every layer's; convolutional and local ones by image area.
     layers: the lower ones and the upper ones, a pipeline for --microbatches.
     examples: convolutional layers by examples, fully connected ones by units (Krizhevsky 2014)."""
-    microbatches: int = 1
+    microbatches: int = setting(1, "no parts", "split", least=1, timing=True)
     """In which a minibatch goes through a split network."""
-    recompute: bool = False
+    recompute: bool = setting(False, "no parts", "split", timing=True)
     """Spare memory with --microbatches: compute layers again on the way back, and do not keep what they found."""
 
     @property

@@ -11,7 +11,7 @@ from anabranch.data import TODAY, Rules
 from anabranch.errors import UsageError, flag
 from anabranch.fields import Usual
 from anabranch.optim import WEIGHT_DECAY, Decay, Rule, RuleName, Schedule
-from anabranch.options.config import Config, FineTuningOptions, Kept, StopRule, TrainingOptions
+from anabranch.options.config import FineTuningOptions, Kept, StopRule, TrainingOptions
 from anabranch.options.steps import (
     Trained,
     fitting_batch,
@@ -140,18 +140,6 @@ class PhaseOptions:
                 f"momentum {asked} is for sgd, but the update rule is {self.optimizer}: leave momentum out."
             )
 
-    def check_decay(self) -> None:
-        """Refuse to choose what decays where nothing does.
-
-        Raises:
-            UsageError: naming the update rule.
-        """
-        if self.decay != "all" and self.optimizer != "adamw":
-            raise UsageError(
-                f"{flag('decay')} {self.decay} is for adamw, but the update rule is {self.optimizer}: leave it out "
-                f"({flag('penalty')} is on weights alone in any case)."
-            )
-
 
 def _early(asked: float | None, momentum: float) -> float:
     return min(_EARLY_MOMENTUM, momentum) if asked is None else asked
@@ -178,8 +166,3 @@ def usual_momentum(rule: RuleName, strategy: str) -> float:
     """
     plain = find(strategy).plain
     return _MOMENTUM if rule == "sgd" and not plain else 0.0
-
-
-def finetuning_workers(config: Config) -> int:
-    """How many workers fine-tune."""
-    return 1 if config.finetuning.finetune_workers == "one" else config.parallel.workers

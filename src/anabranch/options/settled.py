@@ -5,8 +5,7 @@ from typing import Any
 
 from anabranch.fields import Usual
 from anabranch.options.config import Config, FineTuningOptions, ModelOptions, ParallelOptions, TrainingOptions
-from anabranch.options.derived import finetuning_strategy, watched_fraction
-from anabranch.options.phase import PhaseOptions, finetuning_workers
+from anabranch.options.phase import PhaseOptions
 from anabranch.options.steps import (
     BOLD_STD,
     CAUTIOUS_RATE,
@@ -51,7 +50,7 @@ def settled(
     few = layerwise and config.training.epochs * max(USUAL_STEPS, examples // USUAL_BATCH) < FEW_STEPS
     return replace(
         config,
-        data=replace(config.data, validation_fraction=watched_fraction(config) or config.data.validation_fraction),
+        data=replace(config.data, validation_fraction=config.watched_fraction or config.data.validation_fraction),
         model=_begun(config, trained) if few else config.model,
         parallel=_met(config, trained),
         training=_first(config, trained),
@@ -79,7 +78,7 @@ def _begun(config: Config, trained: Trained) -> ModelOptions:
 def _met(config: Config, trained: Trained) -> ParallelOptions:
     """With the options that suit the strategy, where one has all phases."""
     options = config.parallel
-    if finetuning_strategy(config) != options.strategy or not _suits(config, PhaseOptions.of(config.training)):
+    if config.finetuning_strategy != options.strategy or not _suits(config, PhaseOptions.of(config.training)):
         return options
     chosen: dict[str, Any] = trained.options(config.training.epochs, options.of_strategy())
     return replace(options, **chosen)
@@ -88,7 +87,7 @@ def _met(config: Config, trained: Trained) -> ParallelOptions:
 def _second(config: Config, examples: int, *, layerwise: bool, few: bool) -> FineTuningOptions:
     """How a DBN is fine-tuned."""
     phase = PhaseOptions.of(config.finetuning)
-    strategy, workers = finetuning_strategy(config), finetuning_workers(config)
+    strategy, workers = config.finetuning_strategy, config.finetuning_workers
     if not (layerwise and _suits(config, phase)):
         return phase.settled(strategy, workers, examples, config.run.rules).within(config.finetuning)
     if few and isinstance(phase.learning_rate, Usual):
@@ -116,7 +115,7 @@ def with_scale(config: Config) -> Config:
     wanted = config.model.units == "gaussian" and config.data.scale == "auto"
     if not (wanted and _suits(config, PhaseOptions.of(config.training))):
         return config
-    return replace(config, data=replace(config.data, scale="standard"))
+    return config.changed(scale="standard")
 
 
 def _suits(config: Config, phase: PhaseOptions) -> bool:

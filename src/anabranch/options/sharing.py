@@ -2,34 +2,24 @@
 
 from anabranch.errors import UsageError, flag
 from anabranch.options.config import Config, TrainingOptions
-from anabranch.options.derived import finetuning_strategy, parts, span, strategies, workers_per_replica
 from anabranch.options.model import ModelDescription
-from anabranch.options.parallel import ParallelOptions
 from anabranch.split.layout import WORD
 from anabranch.split.plan import Cut
 from anabranch.strategies.catalogue import find
 
 
 def check_sharing_out(config: Config) -> None:
-    """Refuse numbers that cannot be, and options that would do something else than they say, or nothing.
+    """Refuse options that would do something else than they say, or nothing.
 
     Raises:
         UsageError: naming them.
     """
-    p, usual = config.parallel, ParallelOptions()
-    if p.span < 1 or p.microbatches < 1:
-        name, value = ("split", p.span) if p.span < 1 else ("microbatches", p.microbatches)
-        raise UsageError(f"{flag(name)} must be 1 or more, not {value}.")
-    if p.split == 1:
-        for name in ("cut", "microbatches", "recompute"):
-            if (value := getattr(p, name)) != getattr(usual, name):
-                raise UsageError(
-                    f"{given(name, value)} is for a network that several ranks share: add {flag('split')} 2."
-                )
-    else:
+    if config.layout.parts is not None:
+        _check_parts(config, config.layout.parts)
+    if config.parallel.split != 1:
         _check_cut(config)
-    if span(config) > 1:
-        _check_ranks(config, span(config), "split" if parts(config) is None else "parts")
+    if config.layout.span > 1:
+        _check_ranks(config, config.layout.span, "split" if config.layout.parts is None else "parts")
 
 
 def _check_cut(config: Config) -> None:
@@ -48,12 +38,12 @@ def _check_cut(config: Config) -> None:
 def _check_ranks(config: Config, ranks: int, option: str) -> None:
     """Refuse what a worker of several ranks cannot do, which this option gives it."""
     _check_width(config.model.description, ranks, option)
-    if alone := next((name for name in strategies(config) if find(name).one_node), None):
+    if alone := next((name for name in config.strategy_names if find(name).one_node), None):
         raise UsageError(
             f"the workers of {flag('strategy')} {alone} share one memory, which those of {flag(option)} {ranks} "
             "cannot: use downpour."
         )
-    if (several := workers_per_replica(config)) > 1:
+    if (several := config.layout.workers_per_replica) > 1:
         raise UsageError(
             f"{flag('workers_per_replica')} {several} is for workers of one process each, and {flag(option)} {ranks} "
             "gives them more: leave one of them out."
@@ -63,11 +53,6 @@ def _check_ranks(config: Config, ranks: int, option: str) -> None:
             f"workers of {flag(option)} {ranks} keep in step through ranks that serve them: use {flag('server')} "
             "ranks:1."
         )
-
-
-def given(name: str, value: object) -> str:
-    """An option as it was given, for a sentence: a switch has no value."""
-    return flag(name) if value is True else f"{flag(name)} {value}"
 
 
 def check_recomputing(cut: Cut, microbatches: int, *, recompute: bool) -> None:
@@ -92,34 +77,21 @@ def _check_width(model: ModelDescription, ranks: int, option: str) -> None:
         raise UsageError(f"{model} is too narrow for {ranks} ranks, which have 4 units of a layer or more: {remedy}.")
 
 
-def check_parts(config: Config) -> None:
-    """Refuse what such a training cannot do, or would not do.
-
-    Raises:
-        UsageError: naming it.
-    """
-    count = parts(config)
-    if count is None:
-        return
-    p, t, usual = config.parallel, config.training, ParallelOptions()
+def _check_parts(config: Config, count: int) -> None:
+    """Refuse what a network cannot do whose parts, so many, are trained each by itself."""
+    p, t = config.parallel, config.training
     kind = config.model.description.kind
     if kind == "dbn" and find(p.strategy).parts is not None:
         raise UsageError(
             f"{flag('strategy')} {p.strategy} trains the parts of a network, and an RBM is one layer: use another one, "
             f"and {flag('finetune_strategy')} {p.strategy}."
         )
-    name = finetuning_strategy(config) if kind == "dbn" else p.strategy
+    name = config.finetuning_strategy if kind == "dbn" else p.strategy
     if kind == "dbn" and count > len(layers := config.model.description.sizes):  # with that of the classes
         raise UsageError(
             f"the classifier that {config.model.model} becomes has {len(layers)} layers for {flag('parts')} {count}: "
             f"use {flag('parts')} {len(layers)} or less."
         )
-    for option in ("split", "cut", "microbatches", "recompute"):
-        if (value := getattr(p, option)) != getattr(usual, option):
-            raise UsageError(
-                f"{given(option, value)} does not go with {flag('strategy')} {name}, which cuts the network into "
-                f"{flag('parts')}: leave it out."
-            )
     plain = TrainingOptions()
     for option, why in (
         ("penalty", "is of the weights of a whole network"),
@@ -138,14 +110,12 @@ def check_parts(config: Config) -> None:
 
 
 def check_data_servers(config: Config) -> None:
-    """Refuse numbers that cannot be, and workers whose minibatches nobody can make ahead.
+    """Refuse workers whose minibatches nobody can make ahead.
 
     Raises:
         UsageError: naming what does not go together.
     """
     count, strategy = config.parallel.data_servers, config.parallel.strategy
-    if count < 0:
-        raise UsageError(f"{flag('data_servers')} must be 0 or more, not {count}.")
     if not count:
         return
     asked, remedy = f"{flag('data_servers')} {count}", f"leave {flag('data_servers')} out"
@@ -154,8 +124,8 @@ def check_data_servers(config: Config) -> None:
             f"{asked} makes pictures ahead, but the upper layers of a dbn learn from what the workers compute: "
             f"{remedy}, or use {flag('model')} mlp."
         )
-    if span(config) > 1:
-        raise UsageError(f"{asked} feeds workers of one rank, and here each has {span(config)}: {remedy}.")
+    if config.layout.span > 1:
+        raise UsageError(f"{asked} feeds workers of one rank, and here each has {config.layout.span}: {remedy}.")
     if not find(strategy).foreseen:
         raise UsageError(
             f"{asked} makes the minibatches of an epoch ahead, and {flag('strategy')} {strategy} has none: {remedy}."

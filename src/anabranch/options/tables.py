@@ -5,7 +5,9 @@ from pathlib import Path
 from typing import Any, get_type_hints
 
 from anabranch.errors import UsageError, unknown_name
+from anabranch.models.convolutional.catalogue import ARCHITECTURES
 from anabranch.options.config import Config, RunOptions, TrainingOptions
+from anabranch.options.model import ModelDescription
 from anabranch.system.toml import read_tables
 
 PRESETS: dict[str, dict[str, Any]] = {
@@ -108,3 +110,12 @@ def _updated_group(group: Any, table: dict[str, Any], source: str) -> Any:
         if isinstance(value, bool) and hints[name] is not bool:  # to Python a bool is an int
             raise UsageError(f"{source}: {name} = {value!r} does not fit: it is no yes or no.")
     return dataclasses.replace(group, **table)
+
+
+def with_usual(config: Config, model: str) -> Config:
+    """`config` with the options of training that suit `model`, as `--model` has it."""
+    try:
+        kind = ModelDescription.parse(model).kind
+    except UsageError:
+        return config  # whoever builds the model says what is wrong
+    return config.changed(**ARCHITECTURES[kind].training) if kind in ARCHITECTURES else config

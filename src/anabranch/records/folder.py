@@ -1,6 +1,5 @@
 """A run's folder: the resolved `config.toml`, `steps.jsonl`, `summary.json`, `model.safetensors`, checkpoints."""
 
-import dataclasses
 import fcntl
 import json
 import time
@@ -14,22 +13,12 @@ import tomli_w
 
 from anabranch.data import Note
 from anabranch.errors import CheckpointError, UsageError, flag
-from anabranch.options.config import Config
+from anabranch.options.config import TERMS, Config
 from anabranch.options.model import PROGRAM, ModelDescription
 from anabranch.options.tables import stored_config, tables
 from anabranch.records.whereabouts import is_path, located
 from anabranch.system.files import make_folder, write_text
 from anabranch.wording import counted
-
-# What may differ when a run is resumed. Most of it does not touch the result: synchronous strategies give the same bits
-# in every world (docs/decisions/0003). Another device does, which is said.
-FREE = {
-    ("parallel", "world"),
-    ("training", "device"),
-    ("training", "steps"),  # which have been chosen
-    *(("parallel", name) for name in ("split", "cut", "microbatches", "recompute", "data_servers")),
-    *(("run", name) for name in ("out", "checkpoint_seconds", "tensorboard", "verbose")),
-}
 
 
 @dataclass(frozen=True)
@@ -158,10 +147,7 @@ class RunFolder:
         Raises:
             UsageError: it has others, which would change its result.
         """
-        then, now = flat(stored_config(self.config)), flat(config)
-        for key in now:
-            if key not in FREE and not _same(key, then[key], now[key]):
-                raise _other_option(self.path, key, then[key], now[key])
+        _check_kept(self.path, stored_config(self.config), config)
 
     def check_workers(self, config: Config) -> None:
         """Check that the run in this folder has as many workers: the ranks that were started may be others.
@@ -237,50 +223,39 @@ def resumed_config(folder: RunFolder, saved: Config, asked: Config) -> Config:
     Raises:
         UsageError: `asked` has an option that would change the run's result, or another folder.
     """
-    if any(isinstance(value, str) and value.startswith(PROGRAM) for value in flat(saved).values()):
+    if any(str(saved[name]).startswith(PROGRAM) for name in TERMS):
         raise UsageError(
             f"the run in {folder.path} has parts that a Python program gave it: go on with it from there, by "
             "anabranch.fit(..., out=..., resume=True)."
         )
-    then, now = flat(saved), flat(asked)
-    for key in now:
-        if key not in FREE and not _same(key, then[key], now[key]):
-            raise _other_option(folder.path, key, then[key], now[key])
+    _check_kept(folder.path, saved, asked)
     out = asked.run.out
     if out != saved.run.out and Path(out or "") != folder.path:
         raise UsageError(
             f"{flag('out')} {out} does not go with {flag('resume', folder.path)}, which goes on there: leave "
             f"{flag('out')} out."
         )
-    how = {name: getattr(asked.parallel, name) for group, name in FREE if group == "parallel"}
-    return dataclasses.replace(
-        saved,
-        data=dataclasses.replace(saved.data, data=asked.data.data),
-        parallel=dataclasses.replace(saved.parallel, **how),
-        training=dataclasses.replace(saved.training, device=asked.training.device),
-        run=dataclasses.replace(asked.run, out=str(folder.path), test_each_epoch=saved.run.test_each_epoch),
-    )
+    free = {name: asked[name] for name, terms in TERMS.items() if terms.resumable}
+    return saved.changed(**free).changed(data=asked.data.data, steps=saved.training.steps, out=str(folder.path))
 
 
-def _same(key: tuple[str, str], then: Any, now: Any) -> bool:
+def _same(name: str, then: Any, now: Any) -> bool:
     """Whether an option is what it was; a plain 'dbn' or an 'auto' may be repeated though it was resolved since.
 
     Data may have moved: whether they are the same is seen when they are read.
     """
-    if key == ("data", "data") and is_path(str(then)) and is_path(str(now)):
+    if name == "data" and is_path(str(then)) and is_path(str(now)):
         return True
-    if key == ("model", "model"):
+    if name == "model":
         return bool(now == then) or ModelDescription.parse(now).means(ModelDescription.parse(then))
-    return bool(then == now or (key in (("training", "dtype"), ("parallel", "server")) and now == "auto"))
+    return bool(then == now or (name in ("dtype", "server") and now == "auto"))
 
 
-def flat(config: Config) -> dict[tuple[str, str], Any]:
-    """All options by (group, name)."""
-    return {(g, name): value for g, options in dataclasses.asdict(config).items() for name, value in options.items()}
-
-
-def _other_option(path: Path, key: tuple[str, str], then: Any, now: Any) -> UsageError:
-    return UsageError(
-        f"the run in {path} has {flag(key[1])} {then}, not {now}: "
-        "a resumed run keeps its options; leave that one out, or start a new run."
-    )
+def _check_kept(path: Path, then: Config, now: Config) -> None:
+    """Refuse options that would change the result of the run in `path`."""
+    for name, terms in TERMS.items():
+        if not terms.resumable and not _same(name, then[name], now[name]):
+            raise UsageError(
+                f"the run in {path} has {flag(name)} {then[name]}, not {now[name]}: "
+                "a resumed run keeps its options; leave that one out, or start a new run."
+            )

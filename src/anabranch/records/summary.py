@@ -13,7 +13,6 @@ from anabranch.comm.processes import PROCESSES
 from anabranch.data import Preparation
 from anabranch.models import DBN
 from anabranch.options.config import Config
-from anabranch.options.derived import measured_on, span
 from anabranch.records.folder import RunFolder
 from anabranch.strategies import Hosting
 from anabranch.strategies.own_pace.quorum import LEFT_OUT
@@ -60,7 +59,7 @@ def write_results(
     examples = sum(task["examples"] for task in tasks)
     summary = {
         "test_error": test_error,
-        "measured_on": measured_on(config),
+        "measured_on": config.measured_on,
         "seconds": round(seconds, 6),
         "samples_per_second": round(examples / seconds, 1) if seconds else None,
         "examples": examples,
@@ -75,7 +74,7 @@ def write_results(
         "every": config.parallel.every,
         "compress": config.parallel.of_strategy().get("compress"),
         "workers": config.parallel.workers,
-        "split": span(config),
+        "split": config.layout.span,
         "server": str(hosting or "none"),
         "servers": hosting.servers if hosting else 0,
         "data_servers": config.parallel.data_servers,

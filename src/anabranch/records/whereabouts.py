@@ -1,6 +1,5 @@
 """Where the data of a stored run are now: folders are moved, and run on other machines."""
 
-from dataclasses import replace
 from pathlib import Path
 
 from anabranch.data import SOURCES
@@ -33,7 +32,7 @@ def located(config: Config, folder: Path) -> Config:
     if found is None:
         return config
     notice(f"{data} is not there: the data of {folder} are read from {found}.")
-    return replace(config, data=replace(config.data, data=str(found)))
+    return config.changed(data=str(found))
 
 
 def check_there(config: Config) -> None:

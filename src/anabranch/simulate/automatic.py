@@ -1,16 +1,16 @@
 """A run whose `--split` is auto: the same run with numbers in place of that word."""
 
 import json
-from dataclasses import replace
+from typing import Any
 
 from anabranch.cluster import Cluster, Placement
 from anabranch.comm.base import Communicator
 from anabranch.comm.tensors import share_text
 from anabranch.errors import UsageError, flag
+from anabranch.options.checks import check_ranges
 from anabranch.options.config import Config, ParallelOptions
 from anabranch.simulate.outline import copies, outline
 from anabranch.simulate.sharing import Choice, Job, choose
-from anabranch.split.plan import Cut
 
 _STRATEGY = "allreduce"  # whose exchange is priced
 
@@ -44,49 +44,33 @@ def choice(config: Config, processes: int, cluster: Cluster, per_node: int | Non
 def decided(config: Config, found: Choice) -> Config:
     """`config` in the way that was found; an update has as many examples as before."""
     way = found.best.way
-    return _as_told(
-        config,
-        way.replicas,
-        way.sharing.ranks,
-        way.sharing.cut,
-        way.sharing.microbatches,
-        (config.training.batch_size or 0) * way.sharing.ranks,
+    sharing, batch = way.sharing, (config.training.batch_size or 0) * way.sharing.ranks
+    return config.changed(
+        workers=way.replicas, split=sharing.ranks, cut=sharing.cut, microbatches=sharing.microbatches, batch_size=batch
     )
 
 
-def as_before(config: Config, then: Config) -> Config:
-    """`config` with what was decided `then`, when the run began."""
-    return _as_told(config, *_decisions(then))
+def decisions(config: Config) -> dict[str, Any]:
+    """What `decided` has set."""
+    return {name: config[name] for name in ("workers", "split", "cut", "microbatches", "batch_size")}
 
 
 def agreed(config: Config, comm: Communicator) -> Config:
     """`config` with what the first rank has decided, whose machine may have more memory. Collective."""
-    return _as_told(config, *json.loads(share_text(comm, json.dumps(_decisions(config)))))
+    return config.changed(**json.loads(share_text(comm, json.dumps(decisions(config)))))
 
 
 def as_options(config: Config) -> list[str]:
     """What was decided, for a command line."""
-    workers, split, cut, microbatches, batch = _decisions(config)
-    found = {"workers": workers, "split": split, "cut": cut, "microbatches": microbatches, "batch-size": batch}
-    return [word for name, value in found.items() if value is not None for word in (f"--{name}", str(value))]
-
-
-def _decisions(config: Config) -> tuple[int, int, Cut, int, int | None]:
-    p = config.parallel
-    return p.workers, p.span, p.cut, p.microbatches, config.training.batch_size
-
-
-def _as_told(config: Config, workers: int, split: int, cut: Cut, microbatches: int, batch: int | None) -> Config:
-    parallel = replace(config.parallel, workers=workers, split=split, cut=cut, microbatches=microbatches)
-    return replace(config, parallel=parallel, training=replace(config.training, batch_size=batch))
+    found = {f"--{name.replace('_', '-')}": value for name, value in decisions(config).items() if value is not None}
+    return [str(word) for pair in found.items() for word in pair]
 
 
 def _check(config: Config) -> None:
     """Refuse what the price would not be that of."""
     p, t, usual, auto = config.parallel, config.training, ParallelOptions(), f"{flag('split')} auto"
     number = f"or give {flag('split')} a number"
-    if p.workers < 1:
-        raise UsageError(f"training needs at least one worker, not {p.workers}: use {flag('workers')} 1 or more.")
+    check_ranges(config)
     if p.strategy != _STRATEGY:
         raise UsageError(
             f"{auto} counts with gradients that are averaged at every step, and {flag('strategy')} is {p.strategy}: "

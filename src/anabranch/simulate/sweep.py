@@ -1,6 +1,5 @@
 """The same training on several numbers of simulated workers: which, and a table of what they learn."""
 
-import dataclasses
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -9,7 +8,6 @@ from rich.table import Table
 from rich.text import Text
 
 from anabranch.errors import UsageError, flag
-from anabranch.options.config import Config
 from anabranch.simulate.relative import Row, captions, held_out
 from anabranch.wording import digits, seconds_text, visible
 
@@ -42,12 +40,6 @@ def traced_count(counts: Sequence[int], asked: int | None) -> int:
             f"{flag('trace')} {asked} is none of the numbers of workers ({listed}): name one of them, or 0."
         )
     return asked
-
-
-def with_workers(config: Config, workers: int, out: str) -> Config:
-    """`config` on so many simulated workers, with a folder of its own."""
-    parallel = dataclasses.replace(config.parallel, workers=workers, world="simulated")
-    return dataclasses.replace(config, parallel=parallel, run=dataclasses.replace(config.run, out=out))
 
 
 def learning_table(rows: Sequence[Row]) -> Table:

@@ -13,7 +13,7 @@ from anabranch.records.folder import RunFolder
 from anabranch.records.progress import Display
 from anabranch.training.ready import make_ready
 from anabranch.training.run import ResolvedRun
-from anabranch.training.session import at_work, with_dtype
+from anabranch.training.session import at_work
 
 R = TypeVar("R")
 Folder = TypeVar("Folder", bound=RunFolder | None)
@@ -49,8 +49,8 @@ def set_up(
         return None if comm.rank else ((run := resolved(config)), folder_of(run))
 
     ready = agreed(comm, first, foreseen)
-    *decided, path = json.loads(share_text(comm, json.dumps(_decisions(*ready) if ready else None)))
-    run = agreed(comm, lambda: ready[0] if ready else resolved(with_dtype(config, *decided)), foreseen)
+    dtype, device, path = json.loads(share_text(comm, json.dumps(_decisions(*ready) if ready else None)))
+    run = agreed(comm, lambda: ready[0] if ready else resolved(config.changed(dtype=dtype, device=device)), foreseen)
     return run, cast(Folder, None if path is None else RunFolder(Path(path)))
 
 

@@ -10,11 +10,9 @@ from anabranch.data import Dataset
 from anabranch.data.pictures import check_channels_first, check_taken, shape_of_pictures
 from anabranch.errors import UsageError, flag
 from anabranch.models import Activation
-from anabranch.models.convolutional import Convolutional, FullyConnected, Shape, lenet5, network
+from anabranch.models.convolutional import Convolutional, FullyConnected, Shape, network
+from anabranch.models.convolutional.catalogue import ARCHITECTURES
 from anabranch.options.model import ModelDescription
-
-# cuda-convnet's quick network for CIFAR-10 (Krizhevsky 2012).
-CIFAR_QUICK = "conv32@5p2-max3s2-conv32@5p2-avg3s2-conv64@5p2-avg3s2-64"
 
 
 def fitting_network(model: ModelDescription, dataset: Dataset) -> ModelDescription:
@@ -48,12 +46,11 @@ def convolutional(
     described, shape, outputs = model.network, model.network.shape, model.network.outputs
     if shape is None or outputs is None:
         raise ValueError(f"{model} is still open: decide it first (fitting_network).")
-    if model.kind == "cifar-quick":
-        described = replace(described, layers=(*Convolutional.parse(CIFAR_QUICK).layers, *described.layers))
-    if model.kind in ("cnn", "cifar-quick"):
-        return network(described, activation=activation, generator=chance, dtype=dtype)
-    softmax = model.kind == "lenet5-softmax"
-    return lenet5(shape, outputs, softmax=softmax, generator=chance, dtype=dtype)
+    layers = ARCHITECTURES[model.kind].layers
+    if not isinstance(layers, str):
+        return layers(shape, outputs, generator=chance, dtype=dtype)
+    described = replace(described, layers=(*Convolutional.parse(layers).layers, *described.layers))
+    return network(described, activation=activation, generator=chance, dtype=dtype)
 
 
 def _named(kind: str, described: Convolutional, classes: int) -> Convolutional:

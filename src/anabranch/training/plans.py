@@ -6,11 +6,9 @@ from functools import partial
 from typing import Generic, TypeVar, cast
 
 from anabranch.comm.base import Communicator
-from anabranch.optim import DEFAULT_RULE
 from anabranch.options.config import Config
-from anabranch.options.derived import finetuning_strategy, hosting_of, strategies, strategy_options
 from anabranch.options.draw import Draw
-from anabranch.options.phase import PhaseOptions, finetuning_workers
+from anabranch.options.phase import PhaseOptions
 from anabranch.seeding import derive_seed
 from anabranch.strategies import Strategy, strategy
 from anabranch.strategies.catalogue import find
@@ -56,16 +54,6 @@ class Phase(Generic[Plan]):
         return replace(self, plan=replace(self.plan, strategy=self.make()))
 
 
-def check_strategies(config: Config) -> None:
-    """Refuse what a strategy does not take, whatever its update rule: before ranks are started, and data read.
-
-    Raises:
-        UsageError: an option is out of its range, or not the strategy's.
-    """
-    for name in sorted(strategies(config)):
-        strategy(name, DEFAULT_RULE, strategy_options(config, name))
-
-
 def pretraining(config: Config) -> Phase[Pretraining]:
     """Of the layers of a DBN, as RBMs or as denoising autoencoders.
 
@@ -108,7 +96,7 @@ def finetuning(config: Config) -> Phase[Supervision]:
         UsageError: as `pretraining`.
     """
     options = PhaseOptions.of(config.finetuning)
-    return _supervised(config, options, finetuning_strategy(config), finetuning_workers(config))
+    return _supervised(config, options, config.finetuning_strategy, config.finetuning_workers)
 
 
 def _supervised(
@@ -131,9 +119,8 @@ def _supervised(
 
 def _strategy(config: Config, phase: PhaseOptions, name: str) -> Callable[[], Strategy]:
     """What makes the strategy of that name, with the update rule of `phase`."""
-    return partial(strategy, name, phase.rule, strategy_options(config, name))
+    return partial(strategy, name, phase.rule, config.strategy_options(name))
 
 
 def _servers(config: Config, name: str) -> int:
-    hosting = hosting_of(config, name)
-    return hosting.servers if hosting else 0
+    return config.layout.servers if find(name).hosted else 0

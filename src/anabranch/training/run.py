@@ -19,16 +19,13 @@ from anabranch.data.magnitude import (
 )
 from anabranch.errors import UsageError, flag
 from anabranch.models import DBN, mlp
-from anabranch.objectives import check_penalty
 from anabranch.objectives.numerics import FLOAT32, Numerics
+from anabranch.options.checks import check_ranges, check_settled
 from anabranch.options.config import Config
-from anabranch.options.derived import hosting, span
 from anabranch.options.model import ModelDescription
-from anabranch.options.phase import PhaseOptions, finetuning_workers
+from anabranch.options.phase import PhaseOptions
 from anabranch.options.settled import chosen_steps, settled
-from anabranch.options.sharing import check_parts, check_sharing_out
 from anabranch.options.steps import TRIAL
-from anabranch.options.unused import check_in_step, check_used
 from anabranch.records.eventfiles import check_tensorboard
 from anabranch.records.progress import Display
 from anabranch.split.layout import WORD
@@ -90,7 +87,7 @@ class ResolvedRun:
     @property
     def servers(self) -> int:
         """Ranks that serve parameters; they come before the workers."""
-        return self.hosting.servers if self.hosting else 0
+        return self.config.layout.servers
 
     @property
     def copied(self) -> bool:
@@ -100,7 +97,7 @@ class ResolvedRun:
     @property
     def span(self) -> int:
         """Ranks of each worker, and of each server."""
-        return span(self.config)
+        return self.config.layout.span
 
     @property
     def serving(self) -> int:
@@ -114,8 +111,8 @@ class ResolvedRun:
 
     @property
     def ranks(self) -> int:
-        """All ranks: see `anabranch.options.derived`."""
-        return (self.workers + self.servers) * self.span + self.data_servers
+        """All ranks."""
+        return self.config.layout.ranks
 
     @property
     def one_node(self) -> str:
@@ -149,7 +146,7 @@ class ResolvedRun:
 
     def written_to(self, folder: Path) -> "ResolvedRun":
         """With its results there."""
-        return replace(self, config=replace(self.config, run=replace(self.config.run, out=str(folder))))
+        return replace(self, config=self.config.changed(out=str(folder)))
 
     def of(self, rank: int) -> "ResolvedRun":
         """As this rank has it: with its own module, and its own strategy objects."""
@@ -172,6 +169,7 @@ def resolve(config: Config, dataset: Dataset, cores: int, display: Display, part
             cannot be built.
         DataError: the data do not suit the model's units.
     """
+    check_ranges(config)
     config, dataset = with_device(config, display.say), dataset.fitting(config.model.description.outputs)
     model = replace(config.model, model=str(fitting_model(config.model.description, dataset, config.run.rules)))
     outline = outlined(parts.build, model, dataset)
@@ -195,11 +193,7 @@ def resolve(config: Config, dataset: Dataset, cores: int, display: Display, part
     torch.set_num_threads(threads)
     choose = decided if config.training.device == "cpu" else decided_on_gpu
     precision = choose(config.training.dtype, display.say)
-    config = replace(
-        config,
-        parallel=replace(config.parallel, threads=threads),
-        training=replace(config.training, dtype=precision),
-    )
+    config = config.changed(threads=threads, dtype=precision)
     run = _checked(config, dataset, parts, threads, layerwise=isinstance(outline, DBN))
     if not any(isinstance(part, TAKING_ANY_SIZE) for part in outline.modules()):
         tell_large_inputs(dataset.train, dataset.name, "choose the scale standard (or minmax, for pictures)")
@@ -225,18 +219,7 @@ def _checked(config: Config, dataset: Dataset, parts: Parts, threads: int, *, la
     check_sharding(examples, config.parallel.workers, options.batch)
     _check_accumulated(options, examples // config.parallel.workers)
     training = plans.pretraining(config) if layerwise else plans.training(config)
-    options.check_momenta()
-    options.check_decay()
-    check_used(config)
-    check_parts(config)
-    check_sharing_out(config)
-    check_in_step(config, training.plan.strategy)
-    if kind != "dbn":
-        check_penalty(config.training.penalty)
-    elif config.training.penalty:
-        raise UsageError(
-            f"{flag('penalty')} {config.training.penalty} is for an mlp or a module: an RBM has {flag('weight_cost')}."
-        )
+    check_settled(config)
     augmented(dataset, config.data.augmentation, config.training.seed)  # refuses what are no pictures
     if kind == "dbn" and config.model.units == "bernoulli":
         check_unit_interval(dataset.train, dataset.name)
@@ -247,7 +230,9 @@ def _checked(config: Config, dataset: Dataset, parts: Parts, threads: int, *, la
             f"{flag('finetune_strategy')} {chosen} is for fine-tuning, which needs a dbn, labels and "
             f"{flag('finetune_epochs')} 1 or more: leave it out."
         )
-    return ResolvedRun(config, dataset, parts, hosting(config), threads, config.training.numerics, training, finetuning)
+    return ResolvedRun(
+        config, dataset, parts, config.layout.hosting, threads, config.training.numerics, training, finetuning
+    )
 
 
 def _check_accumulated(options: PhaseOptions, share: int) -> None:
@@ -262,7 +247,7 @@ def _check_accumulated(options: PhaseOptions, share: int) -> None:
 
 def _finetuning(config: Config, examples: int) -> Phase[Supervision]:
     options = PhaseOptions.of(config.finetuning)
-    check_sharding(examples, finetuning_workers(config), options.batch)
+    check_sharding(examples, config.finetuning_workers, options.batch)
     phase = plans.finetuning(config)
     options.check_momenta()
     mlp([1, 1], dropout=config.finetuning.finetune_dropout)  # refuses what is no probability, hours before it is needed

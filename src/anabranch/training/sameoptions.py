@@ -7,12 +7,8 @@ from anabranch.comm.base import Communicator
 from anabranch.comm.tensors import share_text
 from anabranch.errors import UsageError, flag
 from anabranch.fields import Usual
-from anabranch.options.config import Config
-from anabranch.records.folder import flat
+from anabranch.options.config import TERMS, Config
 from anabranch.training.onmpi import agreed
-
-_OF_RANKS = {("data", "data"), ("parallel", "threads"), ("run", "out"), ("training", "device")}
-"""What may differ: where a machine has the data, which are compared themselves; its threads; what rank 0 decides."""
 
 
 def check_same_options(config: Config, comm: Communicator) -> None:
@@ -21,7 +17,7 @@ def check_same_options(config: Config, comm: Communicator) -> None:
     Raises:
         UsageError: names the first that does.
     """
-    mine = {name: _written(value) for (group, name), value in flat(config).items() if (group, name) not in _OF_RANKS}
+    mine = {name: _written(config[name]) for name, terms in TERMS.items() if not terms.local}
     first: dict[str, str] = json.loads(share_text(comm, json.dumps(mine)))
 
     def compare() -> None:

@@ -1,13 +1,10 @@
 """Where the parameters of an asynchronous run on MPI are, if that was left open: a trial says."""
 
-import dataclasses
-
 import torch
 
 from anabranch.comm.base import Communicator, Feature
 from anabranch.errors import flag
 from anabranch.options.config import Config
-from anabranch.options.derived import hosting, needs_server, strategies
 from anabranch.records.progress import Display
 from anabranch.server.probe import ProbeResult, probe
 from anabranch.strategies.catalogue import find
@@ -31,19 +28,19 @@ def with_server(config: Config, comm: Communicator, display: Display) -> Config:
             f"{flag('copies')} {copies} does not help here, where the first death ends the run: only Open MPI 5 under "
             "mpirun --with-ft ulfm goes on"
         )
-    if config.parallel.server != "auto" or hosting(config) is None:
+    if config.parallel.server != "auto" or config.layout.hosting is None:
         return config
-    found = SERVED if needs_server(config) else probe(comm)
+    found = SERVED if config.layout.needs_server else probe(comm)
     server = "window" if found.works else f"ranks:{copies}"
     care = "the care of rank 0" if copies == 1 else f"the care of ranks 0 to {copies - 1}"
     display.say(f"parameters in {'windows of the workers' if found.works else care}: {found.reason}")
-    workers = comm.size - config.parallel.data_servers - (0 if found.works else copies)
-    return dataclasses.replace(config, parallel=dataclasses.replace(config.parallel, server=server, workers=workers))
+    workers = (comm.size - config.layout.data_servers) // config.layout.span - (0 if found.works else copies)
+    return config.changed(server=server, workers=workers)
 
 
 def _check_features(config: Config, comm: Communicator) -> None:
     """Have the world say now what it lacks, and not when the data are loaded."""
-    if any(find(name).one_node for name in strategies(config)) and not comm.provides >= ONE_NODE:
+    if any(find(name).one_node for name in config.strategy_names) and not comm.provides >= ONE_NODE:
         with comm.shared(torch.zeros(0)), comm.window(torch.zeros(0)):
             pass
     if config.parallel.server == "window" and Feature.WINDOW not in comm.provides:

@@ -1,6 +1,5 @@
 """A run made ready, and carried out in this process: what the commands and a Python program's `fit` share."""
 
-import dataclasses
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from typing import Any, TypeVar
@@ -10,10 +9,8 @@ import torch
 from anabranch.comm.simulated import SimulatedWorld
 from anabranch.data import Dataset, load, watched
 from anabranch.errors import PeerLost, UsageError, flag
+from anabranch.options.checks import check_before_launch
 from anabranch.options.config import Config, World
-from anabranch.options.derived import ranks, servers, span, watched_fraction
-from anabranch.options.sharing import check_data_servers
-from anabranch.options.tables import updated
 from anabranch.records.folder import RunFolder
 from anabranch.records.progress import Display
 from anabranch.strategies import Staged, as_it_is
@@ -22,13 +19,11 @@ from anabranch.system.signals import StopFlag
 from anabranch.system.started import started_ranks, torch_ranks
 from anabranch.training.contended import told_of_others
 from anabranch.training.data_servers import Read, as_they_are
-from anabranch.training.plans import check_strategies
 from anabranch.training.run import ResolvedRun
 from anabranch.training.trainer import Trainer
 from anabranch.wording import counted, wrapped
 
 COLUMNS = 80  # of a terminal
-MOST_THREADS = 1024  # with thousands the system refuses them, and the process dies without a word
 
 
 def with_world(config: Config) -> Config:
@@ -43,58 +38,21 @@ def with_world(config: Config) -> Config:
     world, workers = config.parallel.world, config.parallel.workers
     launched: World = "torch" if torch_ranks() else "mpi"
     started = torch_ranks() or started_ranks()
-    threads = config.parallel.threads
-    check_data_servers(config)
-    check_strategies(config)
-    if workers < 1:
-        raise UsageError(f"training needs at least one worker, not {workers}: use {flag('workers')} 1 or more.")
-    if not config.run.checkpoint_seconds >= 0:  # NaN, too
-        raise UsageError(f"{flag('checkpoint_seconds')} must be 0 or more, not {config.run.checkpoint_seconds}.")
-    if threads is not None and threads < 1:
-        raise UsageError(f"a process needs at least one thread, not {threads}: use {flag('threads')} 1 or more.")
-    if threads is not None and threads > MOST_THREADS:
-        raise UsageError(
-            f"{threads} threads are more than any processor runs: use {flag('threads')} {MOST_THREADS} or fewer."
-        )
+    check_before_launch(config)
     if world == "auto":
-        world = launched if started else "single" if ranks(config) == 1 else "simulated"
-    if world == "single" and ranks(config) > 1:
-        others = {"server": servers(config), "data server": config.parallel.data_servers}
+        world = launched if started else "single" if config.layout.ranks == 1 else "simulated"
+    if world == "single" and config.layout.ranks > 1:
+        others = {"server": config.layout.servers, "data server": config.parallel.data_servers}
         more = "".join(f" and {counted(count, kind)}" for kind, count in others.items() if count)
         raise UsageError(
             f"a single process is one worker, not {workers}{more}: use {flag('world')} simulated or {flag('world')} "
             "mpi."
         )
     if world == launched and started:
-        workers = _workers(config, started)
+        workers = config.layout.workers_among(started)
     if launched == "mpi" and world != "mpi" and started > 1:
         raise UsageError(f"{started} ranks were started, each of which would run alone: use {flag('world')} mpi.")
-    return dataclasses.replace(config, parallel=dataclasses.replace(config.parallel, world=world, workers=workers))
-
-
-def _workers(config: Config, started: int) -> int:
-    """How many of the ranks that were started work."""
-    asked, serving, each = config.parallel.workers, servers(config), span(config)
-    feeding = config.parallel.data_servers
-    if (started - feeding) % each:
-        raise UsageError(
-            f"{flag('split')} {each} has {each} ranks in each worker, but {started} ranks were started: start "
-            f"{-(-started // each) * each}."
-        )
-    if asked != 1 and (asked + serving) * each + feeding != started:
-        more = f" and {flag('server')} ranks:{serving}" if serving else ""
-        more += f" and {flag('data_servers')} {feeding}" if feeding else ""
-        more += f", {flag('split')} {each}" if each > 1 else ""
-        raise UsageError(
-            f"{flag('workers')} {asked}{more}, but {started} ranks were started: leave {flag('workers')} out, or start "
-            f"{(asked + serving) * each + feeding}."
-        )
-    if started <= serving * each + feeding:
-        raise UsageError(
-            f"{started} ranks were started, of which {serving * each + feeding} would serve and none work: start "
-            f"{(serving + 1) * each + feeding} or more."
-        )
-    return (started - feeding) // each - serving
+    return config.changed(world=world, workers=workers)
 
 
 def load_data(config: Config, display: Display) -> Dataset:
@@ -103,7 +61,7 @@ def load_data(config: Config, display: Display) -> Dataset:
     Raises:
         UsageError, DataError: as `anabranch.data.load`.
     """
-    options, looked_at = config.data, watched_fraction(config)
+    options, looked_at = config.data, config.watched_fraction
     dataset = load(
         options.data,
         labels=options.labels,
@@ -127,7 +85,7 @@ def with_validation(dataset: Dataset, config: Config, display: Display) -> Datas
     Raises:
         UsageError, DataError: as `anabranch.data.watched`.
     """
-    if not (fraction := watched_fraction(config)):
+    if not (fraction := config.watched_fraction):
         return dataset
     found = watched(dataset, fraction, config.training.seed)
     display.say(
@@ -142,12 +100,6 @@ def tell_data(dataset: Dataset, display: Display) -> None:
     if dataset.preparation:
         for line in wrapped(dataset.preparation.says, COLUMNS):
             display.say(line)
-
-
-def with_dtype(config: Config, dtype: str, device: str | None = None) -> Config:
-    """`config` with what another process, or an earlier one, has decided."""
-    decided = {"dtype": dtype} | ({} if device is None else {"device": device})
-    return updated(config, {"training": decided}, "the run's decisions")
 
 
 @contextmanager
