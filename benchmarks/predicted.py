@@ -28,7 +28,7 @@ from pathlib import Path
 import numpy as np
 import torch
 
-from anabranch.training.autodtype import measured_rates
+from anabranch.training.device import measured_rates
 from harness import report
 
 NETWORKS = ("dbn:784-128-64", "dbn:784-500-250", "dbn:784-1000-500")

@@ -26,7 +26,7 @@ from anabranch.simulate.plan import make_stage
 from anabranch.simulate.sharing import Job, Way, candidates, choose
 from anabranch.simulate.timing import Timing, timed_tasks
 from anabranch.strategies import EpochReport
-from anabranch.training.run import resolve
+from anabranch.training.resolve import resolve
 from harness import report
 
 NETWORKS = (

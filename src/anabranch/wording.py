@@ -8,6 +8,8 @@ from textwrap import wrap
 
 UNITS = (("s", 1.0), ("ms", 1e3), ("µs", 1e6), ("ns", 1e9))
 
+COLUMNS = 80  # of a terminal
+
 
 def visible(text: str) -> str:
     """`text` with Python's escapes for what cannot be printed: names may hold line feeds, or colour a terminal."""

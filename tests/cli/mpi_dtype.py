@@ -4,9 +4,9 @@ import sys
 
 from anabranch.cli.main import main
 from anabranch.system.started import own_rank
-from anabranch.training import autodtype
+from anabranch.training import device
 
-FAST, SLOW = autodtype.Rates(float32=100.0, bfloat16=200.0), autodtype.Rates(float32=100.0, bfloat16=50.0)
+FAST, SLOW = device.Rates(float32=100.0, bfloat16=200.0), device.Rates(float32=100.0, bfloat16=50.0)
 
-autodtype.measured_rates = lambda: SLOW if own_rank() else FAST
+device.measured_rates = lambda: SLOW if own_rank() else FAST
 sys.exit(main(sys.argv[1:]))

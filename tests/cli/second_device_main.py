@@ -19,9 +19,11 @@ from anabranch.options.config import Config, Device
 from anabranch.options.tables import updated
 from anabranch.records.folder import RunFolder
 from anabranch.records.progress import Silence
+from anabranch.training.data import load_data
+from anabranch.training.drive import drive
 from anabranch.training.placed import placed
-from anabranch.training.run import resolve
-from anabranch.training.session import load_data, train_here, with_world
+from anabranch.training.resolve import resolve
+from anabranch.training.world import with_world
 
 NETWORK: dict[str, Any] = {"model": {"model": "mlp:16-8-3"}}
 PICTURES: dict[str, Any] = {"model": {"model": "cnn:4x4-conv3@3-max2-3"}}
@@ -54,7 +56,7 @@ def trained(options: dict[str, Any], device: str, data: str, folder: RunFolder) 
     config = replace(config, training=replace(config.training, device=cast(Device, device)))
     run = resolve(config, load_data(config, Silence()), 1, Silence())
     folder.create(run.config)
-    summary = train_here(run, folder, Silence())
+    summary = drive(run, folder, Silence())
     return [*(task["error"] for task in summary["tasks"]), summary["test_error"]]
 
 

@@ -7,8 +7,8 @@ import pytest
 from cli_helpers import TINY, assert_same_result, broken_off, resume, sentence, summary, train, write_data
 
 from anabranch.cli.main import main
-from anabranch.training import autodtype
-from anabranch.training.autodtype import Rates
+from anabranch.training import device
+from anabranch.training.device import Rates
 
 Captured = pytest.CaptureFixture[str]
 FAST, SLOW = Rates(float32=100.0, bfloat16=200.0), Rates(float32=100.0, bfloat16=50.0)
@@ -21,7 +21,7 @@ def data(tmp_path: Path) -> str:
 
 
 def rates(monkeypatch: pytest.MonkeyPatch, found: Rates) -> None:
-    monkeypatch.setattr(autodtype, "measured_rates", lambda: found)
+    monkeypatch.setattr(device, "measured_rates", lambda: found)
 
 
 def written(folder: Path) -> str:
@@ -110,7 +110,7 @@ def simulate(data: str, out: Path, workers: str) -> int:
 def test_a_sweep_decides_once(tmp_path: Path, data: str, monkeypatch: pytest.MonkeyPatch, capsys: Captured) -> None:
     """For all its runs, and for those that are added later."""
     found = [FAST, SLOW, SLOW, SLOW]
-    monkeypatch.setattr(autodtype, "measured_rates", lambda: found.pop(0))
+    monkeypatch.setattr(device, "measured_rates", lambda: found.pop(0))
     assert simulate(data, tmp_path / "sweep", "1,2") == 0
     assert capsys.readouterr().out.count("dtype auto") == 1
     assert simulate(data, tmp_path / "sweep", "1,2,3") == 0

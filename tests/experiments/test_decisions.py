@@ -14,8 +14,8 @@ from anabranch.experiments.catalogue import PAPERS
 from anabranch.experiments.decisions import World, try_mpi, why_unmeasured, with_dtype
 from anabranch.experiments.paper import Scope
 from anabranch.options.config import Arithmetic
-from anabranch.training import autodtype
-from anabranch.training.autodtype import Rates
+from anabranch.training import device
+from anabranch.training.device import Rates
 
 PAPER, QUICK = PAPERS["degrazia2012"], Scope(quick=True)
 FAST = Rates(float32=100.0, bfloat16=200.0)
@@ -97,13 +97,13 @@ def finish(folder: Path, name: str, arguments: Sequence[str]) -> Path:
 
 
 def test_auto_is_what_this_machine_computes_fast(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(autodtype, "measured_rates", lambda: FAST)
+    monkeypatch.setattr(device, "measured_rates", lambda: FAST)
     assert decide(tmp_path, "auto") == ("bf16-mixed", [FAST.sentence])
     assert decide(tmp_path, "float64") == ("float64", [])
 
 
 def test_auto_stays_what_finished_cells_have(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(autodtype, "measured_rates", lambda: FAST)
+    monkeypatch.setattr(device, "measured_rates", lambda: FAST)
     cells = {cell.name: cell for cell in PAPER.cells(QUICK)}
     for name in ("time", "measured-2"):  # float64 and float32 whatever is asked
         finish(tmp_path, name, cells[name].arguments)
@@ -117,7 +117,7 @@ def test_auto_stays_what_finished_cells_have(tmp_path: Path, monkeypatch: pytest
 
 
 def test_auto_stays_what_a_broken_off_cell_has(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(autodtype, "measured_rates", lambda: FAST)
+    monkeypatch.setattr(device, "measured_rates", lambda: FAST)
     run = tmp_path / "recipe-batch-12-rate-falling-network-0/run"
     run.mkdir(parents=True)
     (run / "config.toml").write_text(tomli_w.dumps({"training": {"dtype": "float32"}}))

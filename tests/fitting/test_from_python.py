@@ -489,9 +489,9 @@ def test_what_was_decided_stays_when_a_run_goes_on(data: str, tmp_path: Path, mo
     monkeypatch.setattr("anabranch.records.journal.RunJournal.checkpoint_due", lambda _: True)
 
     def fitted(threads: int, dtype: str, out: str, last: int, **more: Any) -> anabranch.Fit:
-        monkeypatch.setattr("anabranch.training.run.useful_threads", Mock(return_value=threads))
+        monkeypatch.setattr("anabranch.training.resolve.useful_threads", Mock(return_value=threads))
         monkeypatch.setattr(
-            "anabranch.training.run.decided", Mock(side_effect={"auto": dtype, "float32": "float32"}.get)
+            "anabranch.training.resolve.decided", Mock(side_effect={"auto": dtype, "float32": "float32"}.get)
         )
 
         def stop(epoch: Epoch) -> None:

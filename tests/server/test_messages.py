@@ -50,7 +50,7 @@ def test_the_last_word_comes_back(final: Final) -> None:
 def test_fields_have_their_places() -> None:
     assert Ask(Kind.PUSH, 2, 3, 4, 0.5, 6, 7, 0.25, 8).tensor().tolist() == [1, 2, 3, 4, 0.5, 6, 7, 0.25, 8]
     assert Answer(1, 2, 3, 4).tensor().tolist() == [1, 2, 3, 4]
-    assert Ask(Kind.REST, piece=True).tensor().tolist() == [4, 1, 0, 0, 0, 0, 0, 0, 0]
+    assert Ask(Kind.REST, version=3).tensor().tolist() == [4, 0, 3, 0, 0, 0, 0, 0, 0]
 
 
 def test_tags_differ() -> None:

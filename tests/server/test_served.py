@@ -97,7 +97,7 @@ class Served:
         for done in server.serve():
             self.yielded.append(done)
         if comm.rank == 0:
-            server.call(0, close=True)
+            server.call(Kind.CLOSE, 0)
             self.labours = server.labours
         server.dismiss(Final(FINISHED, 2), [0.5, 0.25])
         return None

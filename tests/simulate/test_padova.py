@@ -13,7 +13,7 @@ from anabranch.options.tables import PRESETS, updated
 from anabranch.records.progress import Silence
 from anabranch.simulate.plan import make_stage
 from anabranch.simulate.timing import Timing, timed_tasks
-from anabranch.training.run import resolve
+from anabranch.training.resolve import resolve
 
 EPOCHS = 50
 

@@ -16,8 +16,9 @@ from anabranch.records.progress import Silence
 from anabranch.seeding import generator
 from anabranch.simulate.plan import make_stage, unpriced
 from anabranch.simulate.rows import timing_row
-from anabranch.training.run import ResolvedRun, resolve
-from anabranch.training.session import train_here
+from anabranch.training.drive import drive
+from anabranch.training.resolve import resolve
+from anabranch.training.run import ResolvedRun
 
 BATCH, STEPS, EPOCHS = 4, 5, 2
 CLUSTER = Cluster(
@@ -54,7 +55,7 @@ def learnt(run: ResolvedRun, folder: Path, cluster: Cluster = CLUSTER) -> tuple[
     stage, place = make_stage(run, cluster, None), RunFolder(folder)
     place.create(run.config)
     world = stage.world()
-    summary = train_here(run, place, Silence(), world, staged=stage.staged, read=stage.read)
+    summary = drive(run, place, Silence(), world, staged=stage.staged, read=stage.read)
     return summary["weights_sha256"], world.ledger.accounts()
 
 

@@ -19,8 +19,9 @@ from anabranch.seeding import generator
 from anabranch.simulate.plan import make_stage
 from anabranch.simulate.stage import Stage
 from anabranch.simulate.timing import Lengths, Timing, timed_tasks
-from anabranch.training.run import ResolvedRun, resolve
-from anabranch.training.session import train_here
+from anabranch.training.drive import drive
+from anabranch.training.resolve import resolve
+from anabranch.training.run import ResolvedRun
 from anabranch.types import Batch
 
 CLUSTER = Cluster(
@@ -74,7 +75,7 @@ def learnt(run: ResolvedRun, folder: Path, cluster: Cluster = CLUSTER) -> tuple[
     stage = make_stage(run, cluster, None)
     place, world = RunFolder(folder), stage.world()
     place.create(run.config)
-    summary = train_here(run, place, Silence(), world, staged=stage.staged, read=stage.read)
+    summary = drive(run, place, Silence(), world, staged=stage.staged, read=stage.read)
     return summary["tasks"], world.ledger.accounts()
 
 

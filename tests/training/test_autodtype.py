@@ -4,8 +4,8 @@ import pytest
 
 from anabranch.objectives import Precision
 from anabranch.options.config import TrainingOptions
-from anabranch.training import autodtype
-from anabranch.training.autodtype import Rates, decided, measured_rates
+from anabranch.training import device
+from anabranch.training.device import Rates, decided, measured_rates
 
 
 @pytest.mark.parametrize(
@@ -22,7 +22,7 @@ def test_bfloat16_must_be_worth_it(rates: Rates, choice: Precision) -> None:
 
 
 def test_the_decision_is_said_with_its_reason(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(autodtype, "measured_rates", lambda: Rates(95.4, 202.8))
+    monkeypatch.setattr(device, "measured_rates", lambda: Rates(95.4, 202.8))
     said: list[str] = []
     assert decided("auto", said.append) == "bf16-mixed"
     assert said == ["dtype auto: bf16-mixed (matrix products: bfloat16 203, float32 95 GFLOP/s)"]
@@ -31,14 +31,14 @@ def test_the_decision_is_said_with_its_reason(monkeypatch: pytest.MonkeyPatch) -
 
 @pytest.mark.parametrize("asked", ["float32", "bf16-mixed", "float64"])
 def test_what_was_asked_for_is_not_measured(asked: Precision, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(autodtype, "measured_rates", lambda: 1 / 0)
+    monkeypatch.setattr(device, "measured_rates", lambda: 1 / 0)
     said: list[str] = []
     assert decided(asked, said.append) == asked
     assert said == []
 
 
 def test_rates_are_the_flop_over_the_seconds(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(autodtype, "median_seconds", lambda runs, budget: [0.002, 0.001])
+    monkeypatch.setattr(device, "median_seconds", lambda runs, budget: [0.002, 0.001])
     rates = measured_rates()
     assert (rates.float32, rates.bfloat16) == pytest.approx((49.0, 98.0))  # 2 · 125 · 784 · 500 FLOP
 

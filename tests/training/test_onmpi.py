@@ -12,8 +12,10 @@ from anabranch.options.config import Config
 from anabranch.options.tables import updated
 from anabranch.records.folder import RunFolder
 from anabranch.records.progress import Silence
-from anabranch.training.onmpi import agreed, set_up
-from anabranch.training.run import ResolvedRun, resolve
+from anabranch.training.drive import set_up
+from anabranch.training.resolve import resolve
+from anabranch.training.run import ResolvedRun
+from anabranch.training.world import agreed
 
 
 def test_all_fail_by_the_sentence_of_the_first() -> None:
@@ -42,7 +44,7 @@ def test_without_a_failure_each_has_its_own_result() -> None:
 def test_the_first_rank_decides_and_the_others_follow(monkeypatch: pytest.MonkeyPatch) -> None:
     part = Examples(torch.rand(90, 6), torch.arange(90) % 3)
     config = updated(Config(), {"training": {"dtype": "auto"}, "parallel": {"workers": 3, "threads": 1}}, "a test")
-    monkeypatch.setattr("anabranch.training.run.decided", lambda asked, _: "float64" if asked == "auto" else asked)
+    monkeypatch.setattr("anabranch.training.resolve.decided", lambda asked, _: "float64" if asked == "auto" else asked)
     loaded: list[tuple[int, str]] = []
 
     def program(comm: SimulatedCommunicator) -> tuple[str, Path]:

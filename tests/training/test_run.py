@@ -15,9 +15,10 @@ from anabranch.options.tables import updated
 from anabranch.records.progress import Silence
 from anabranch.seeding import generator
 from anabranch.strategies import Averaging, Hosting, Sandblaster, Task
+from anabranch.training.drive import drive
 from anabranch.training.pretrain import Pretraining
-from anabranch.training.run import ResolvedRun, resolve
-from anabranch.training.session import train_here
+from anabranch.training.resolve import resolve
+from anabranch.training.run import ResolvedRun
 from anabranch.training.supervise import Supervision
 from anabranch.types import Step
 
@@ -100,5 +101,5 @@ def test_each_rank_has_a_strategy_object_of_its_own() -> None:
     run = resolved(
         model={"model": "mlp:6-3"}, training={"epochs": 1}, parallel={"workers": 3, "strategy": f"{__name__}:Counting"}
     )
-    assert train_here(run, None, Silence())["examples"] == 90
-    assert train_here(run, None, Silence())["examples"] == 90
+    assert drive(run, None, Silence())["examples"] == 90
+    assert drive(run, None, Silence())["examples"] == 90

@@ -9,7 +9,7 @@ from anabranch.comm import Communicator
 from anabranch.errors import UsageError
 from anabranch.options.config import Config
 from anabranch.options.tables import updated
-from anabranch.training.sameoptions import check_same_options
+from anabranch.training.world import check_same_options
 
 
 def check(first: dict[str, Any], others: dict[str, Any]) -> None:

@@ -11,7 +11,7 @@ from anabranch.comm.simulated import SimulatedWorld
 from anabranch.data import Dataset, Examples
 from anabranch.errors import CheckpointError, DataError
 from anabranch.records.folder import RunFolder
-from anabranch.training.samedata import same_data
+from anabranch.training.data import same_data
 
 
 def drawn(seed: int) -> Dataset:

@@ -6,8 +6,8 @@ from anabranch.comm import SimulatedCommunicator, SimulatedWorld
 from anabranch.options.config import Config, ParallelOptions
 from anabranch.records.progress import Silence
 from anabranch.server.probe import ProbeResult
-from anabranch.training import serving
-from anabranch.training.serving import with_server
+from anabranch.training import world
+from anabranch.training.world import with_server
 
 
 class Heard(Silence):
@@ -28,7 +28,7 @@ class Heard(Silence):
     ],
 )
 def test_the_trial_decides(works: bool, server: str, workers: int, said: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(serving, "probe", lambda _: ProbeResult(works, "it was quick"))
+    monkeypatch.setattr(world, "probe", lambda _: ProbeResult(works, "it was quick"))
     heard = Heard()
     config = Config(parallel=ParallelOptions(strategy="downpour", workers=3))
 
@@ -42,7 +42,7 @@ def test_the_trial_decides(works: bool, server: str, workers: int, said: str, mo
 
 @pytest.mark.parametrize(("strategy", "server"), [("downpour", "window"), ("averaging", "auto")])
 def test_what_is_named_or_needs_none_is_not_tried(strategy: str, server: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(serving, "probe", lambda _: pytest.fail("it was tried"))
+    monkeypatch.setattr(world, "probe", lambda _: pytest.fail("it was tried"))
     config = Config(parallel=ParallelOptions(strategy=strategy, workers=2, server=server))
     assert SimulatedWorld(2).run(lambda comm: with_server(config, comm, Heard())) == [config] * 2
 

@@ -13,8 +13,8 @@ from anabranch.options.config import Config, FineTuningOptions, ModelOptions, Pa
 from anabranch.records.progress import Silence
 from anabranch.training import speed
 from anabranch.training.limit import Products, back_propagation, contrastive_divergence, denoising
-from anabranch.training.parts import COMMON, Parts
-from anabranch.training.run import ResolvedRun, resolve
+from anabranch.training.resolve import resolve
+from anabranch.training.run import NO_OBJECTS, ResolvedRun, UserObjects
 from anabranch.training.speed import Work, with_speeds, works
 
 WORK = Work(contrastive_divergence(784, 500, 1), batch=125, processes=1)
@@ -85,7 +85,7 @@ def run(
     finetune_workers: str = "all",
     gibbs_steps: int = 1,
     pretraining: str = "contrastive",
-    parts: Parts = COMMON,
+    parts: UserObjects = NO_OBJECTS,
 ) -> ResolvedRun:
     part = Examples(torch.zeros(examples, 8), torch.arange(examples) % 3)
     config = Config(
@@ -125,4 +125,4 @@ def test_the_work_of_an_mlp_is_of_the_batches_that_it_really_sees() -> None:
 
 def test_a_module_of_the_users_own_has_no_known_work() -> None:
     network = nn.Sequential(nn.Linear(8, 3))
-    assert works(run("mine:net", parts=Parts(lambda *_: network)), network, network) == {}
+    assert works(run("mine:net", parts=UserObjects(lambda *_: network)), network, network) == {}

@@ -31,8 +31,8 @@ from anabranch.system.files import make_writable_folder, write_text
 from anabranch.system.launch import NOTHING_KEPT, cores, find_mpirun, run_mpirun
 from anabranch.system.others import Watch, disturbance
 from anabranch.system.started import own_rank, started_ranks
-from anabranch.training.autodtype import measured_rates
-from anabranch.training.ready import make_ready
+from anabranch.training.device import measured_rates
+from anabranch.training.resolve import make_ready
 from anabranch.wording import quoted
 
 DESCRIPTION = """\

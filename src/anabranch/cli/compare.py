@@ -40,10 +40,9 @@ from anabranch.system.launch import cores, find_mpirun
 from anabranch.system.output import say
 from anabranch.system.signals import StopFlag
 from anabranch.system.started import started_ranks
-from anabranch.training.autodtype import decided
-from anabranch.training.run import resolve
-from anabranch.training.samedata import check_noted
-from anabranch.training.session import load_data
+from anabranch.training.data import check_noted, load_data
+from anabranch.training.device import decided
+from anabranch.training.resolve import resolve
 from anabranch.wording import counted, quoted
 
 TERMS = "terms.json"

@@ -14,8 +14,7 @@ from anabranch.simulate.automatic import as_options, choice, decided
 from anabranch.simulate.sharing import told
 from anabranch.system.launch import cores
 from anabranch.system.started import own_rank, started_ranks, torch_ranks
-from anabranch.training.session import COLUMNS
-from anabranch.wording import counted, wrapped
+from anabranch.wording import COLUMNS, counted, wrapped
 
 EXAMPLE = "laptop"
 

@@ -37,8 +37,9 @@ from anabranch.system.files import make_folder, write_json, write_text
 from anabranch.system.launch import cores
 from anabranch.system.output import say
 from anabranch.system.started import started_ranks
-from anabranch.training.run import ResolvedRun, resolve
-from anabranch.training.session import load_data
+from anabranch.training.data import load_data
+from anabranch.training.resolve import resolve
+from anabranch.training.run import ResolvedRun
 from anabranch.wording import counted
 
 COUNTS = "1,2,4,8"

@@ -31,8 +31,7 @@ from anabranch.simulate.trace import write_trace
 from anabranch.split.plan import Cut, plan
 from anabranch.system.files import make_folder, write_json, write_text
 from anabranch.system.output import say
-from anabranch.training.session import COLUMNS
-from anabranch.wording import counted, seconds_text, wrapped
+from anabranch.wording import COLUMNS, counted, seconds_text, wrapped
 
 DESCRIPTION = """\
 What a step takes a network that is shared out to several ranks of a cluster, in virtual time: no data, no mathematics,

@@ -16,8 +16,8 @@ from anabranch.simulate.rows import learning_row, seconds_to_target, timing_row
 from anabranch.simulate.stage import Stage
 from anabranch.simulate.timing import Timing, timed_tasks
 from anabranch.system.files import write_json
+from anabranch.training.drive import drive, first_result
 from anabranch.training.run import ResolvedRun
-from anabranch.training.session import first_result, train_here
 from anabranch.wording import counted, quoted
 
 SPANS = 200_000  # of a time line: more than a viewer draws, and some tens of megabytes
@@ -73,9 +73,7 @@ def learn(run: ResolvedRun, stage: Stage, folder: Path, *, traced: bool, target:
         traced = False
     world = stage.world(spans=SPANS if traced else 0, start=start)
     try:
-        summary = train_here(
-            run, place, display, world, staged=stage.staged, watched=target is not None, read=stage.read
-        )
+        summary = drive(run, place, display, world, staged=stage.staged, watched=target is not None, read=stage.read)
         row = timing_row(stage, world.ledger.accounts(), summary["tasks"], FINISHED) | learning_row(summary)
     except PeerLost as lost:
         row = timing_row(stage, world.ledger.accounts(), [], _broken_off(lost, world.ledger))

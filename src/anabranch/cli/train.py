@@ -12,7 +12,7 @@ from anabranch.cli.pages import write_page
 from anabranch.cli.restarting import check_restarts, restarting
 from anabranch.cli.sharing import for_ranks, is_open, shared_out
 from anabranch.comm.base import Communicator
-from anabranch.comm.processes import PROCESSES, processes
+from anabranch.comm.processes import processes
 from anabranch.errors import AnabranchError, Interrupted, PeerLost, RunLost, UsageError
 from anabranch.options.config import Config
 from anabranch.records.checkpoint import numbered
@@ -23,19 +23,18 @@ from anabranch.records.whereabouts import check_there
 from anabranch.simulate.automatic import agreed, decisions
 from anabranch.system.environment import environment
 from anabranch.system.files import write_json
-from anabranch.system.launch import cores, run_local, run_mpirun
+from anabranch.system.launch import run_local, run_mpirun
 from anabranch.system.reports import Report, tell_folder
 from anabranch.system.signals import how_to_stop
 from anabranch.system.started import joinable_ranks, own_rank, refuse_torchrun, torch_ranks
+from anabranch.training.data import check_noted, load_data
 from anabranch.training.device import tell_moved
 from anabranch.training.divided import named
-from anabranch.training.onmpi import set_up, train_on_mpi
-from anabranch.training.run import ResolvedRun, resolve
-from anabranch.training.samedata import check_noted
-from anabranch.training.sameoptions import check_same_options
-from anabranch.training.serving import with_server
-from anabranch.training.session import load_data, train_here, with_world
+from anabranch.training.drive import drive, set_up
+from anabranch.training.resolve import resolve
+from anabranch.training.run import ResolvedRun
 from anabranch.training.survivors import living
+from anabranch.training.world import join, with_world
 from anabranch.wording import quoted
 
 DESCRIPTION = """\
@@ -104,18 +103,31 @@ def _launcher(config: Config) -> Callable[[Sequence[str]], int] | None:
 
 
 def _run(config: Config, *, resume: bool, undecided: bool) -> int:
-    if config.parallel.world in PROCESSES:
-        own = processes(config.parallel.world)
-        comm, own_cores = own.join(config.layout.ranks), own.own_cores()
-        check_same_options(config, comm)
-        return run_rank(agreed(config, comm) if undecided else config, comm, own_cores, resume=resume)
-    display = make_display()
-    run = resolved(config, cores(), display, resume=resume)
-    folder = run_folder(run, display, resume=resume)
+    """Train in this process: all ranks, or one of many."""
+    comm, own_cores = join(config)
+    leads = comm is None or comm.rank == 0
+    display: Display = make_display() if leads else Standby()
+    run, folder = set_up(
+        agreed(config, comm) if comm and undecided else config,
+        comm,
+        display,
+        partial(_resolved, cores=own_cores, display=display, resume=resume),
+        partial(run_folder, display=display, resume=resume),
+        AnabranchError,  # what is not foreseen ends all ranks in `main`, which says where it happened
+    )
     if resume and (finished := folder.finished_summary()):
-        return _report(folder, finished, display)
-    with saying_how_to_go_on(folder):
-        return _report(folder, train_here(run, folder, display), display)
+        return _report(folder, finished, display) if leads else 0
+    try:
+        with saying_how_to_go_on(folder):
+            summary = drive(run, folder, display, comm)
+    except Interrupted as error:
+        if comm:
+            error.agreed = not comm.failed()  # with dead ranks nobody can end by itself: MPI would wait for them
+        raise
+    code = _report(folder, summary, display) if summary else 0
+    if comm and run.servers:
+        _outlive_the_dead(comm, run)
+    return code
 
 
 @contextmanager
@@ -140,17 +152,19 @@ def saying_how_to_go_on(folder: RunFolder) -> Iterator[None]:
         ) from error
 
 
-def resolved(config: Config, cores: int, display: Display, *, resume: bool) -> ResolvedRun:
+def _resolved(config: Config, cores: int, display: Display, *, resume: bool) -> ResolvedRun:
     """The run that the options alone describe.
 
     Raises:
         UsageError, DataError: as `load_data` and `resolve`; or one that goes on has other data than it began with.
     """
+    folder = RunFolder(Path(config.run.out or ""))
     if resume:
+        folder.check_workers(config)
         check_there(config)
     dataset = load_data(config, display)
     if resume:  # before the model is found not to fit them
-        check_noted(dataset, RunFolder(Path(config.run.out or "")))
+        check_noted(dataset, folder)
     return resolve(config, dataset, cores, display)
 
 
@@ -166,48 +180,10 @@ def run_folder(run: ResolvedRun, display: Display, *, resume: bool) -> RunFolder
     else:
         folder.create(run.config)
         write_json(folder.environment, environment())
+    tell_folder(folder.path)
     if stopping := how_to_stop():
         display.say(stopping)
     return folder
-
-
-def run_rank(config: Config, comm: Communicator, own_cores: int, *, resume: bool) -> int:
-    """Train as one rank of many; return the exit code.
-
-    Raises:
-        AnabranchError: as `Trainer.run`.
-    """
-    display: Display = make_display() if comm.rank == 0 else Standby()
-    config = with_server(config, comm, display)
-    if resume:
-        RunFolder(Path(config.run.out or "")).check_workers(config)
-
-    def folder_of(run: ResolvedRun) -> RunFolder:
-        folder = run_folder(run, display, resume=resume)
-        tell_folder(folder.path)
-        return folder
-
-    # What is not foreseen ends all ranks in `main`, which says where it happened.
-    run, folder = set_up(
-        config,
-        comm,
-        display,
-        lambda config: resolved(config, own_cores, display, resume=resume),
-        folder_of,
-        AnabranchError,
-    )
-    if resume and (finished := folder.finished_summary()):
-        return _report(folder, finished, display) if comm.rank == 0 else 0
-    try:
-        with saying_how_to_go_on(folder):
-            summary = train_on_mpi(run, folder, display, comm)
-    except Interrupted as error:
-        error.agreed = not comm.failed()  # with dead ranks nobody can end by itself: MPI would wait for them
-        raise
-    code = _report(folder, summary, display) if summary is not None else 0
-    if run.servers:
-        _outlive_the_dead(comm, run)
-    return code
 
 
 def _outlive_the_dead(comm: Communicator, run: ResolvedRun) -> None:

@@ -37,7 +37,7 @@ def look_at_torch() -> Torch:
             warnings.simplefilter("ignore")  # a CUDA build without a driver warns of that, which is said below
             import torch
 
-            from anabranch.training.autodtype import measured_rates
+            from anabranch.training.device import measured_rates
 
             device = torch.cuda.get_device_name() if torch.cuda.is_available() else None
             rates = max((measured_rates() for _ in range(TRIES)), key=lambda rates: rates.float32)

@@ -47,7 +47,7 @@ from anabranch.optim import Rule, Schedule
 from anabranch.options.config import Config, Device, ParallelOptions
 from anabranch.options.phase import PhaseOptions
 from anabranch.options.settled import settled
-from anabranch.options.steps import TRIAL
+from anabranch.options.steps import TRIAL, tell_idle
 from anabranch.strategies import (
     Convergence,
     EpochReport,
@@ -60,7 +60,6 @@ from anabranch.strategies import (
 )
 from anabranch.strategies.catalogue import find
 from anabranch.strategies.shard import Rows
-from anabranch.training.crowding import tell_idle
 from anabranch.training.device import with_device
 from anabranch.training.placed import placed
 from anabranch.training.plans import FINE_TUNING, Phase

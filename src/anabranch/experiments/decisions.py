@@ -20,7 +20,7 @@ from anabranch.experiments.paper import Paper, Scope
 from anabranch.objectives import Precision
 from anabranch.options.config import Arithmetic
 from anabranch.system.launch import cores, find_mpirun, mpirun_command
-from anabranch.training.autodtype import decided
+from anabranch.training.device import decided
 
 World = Literal["auto", "simulated", "mpi"]
 

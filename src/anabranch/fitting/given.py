@@ -13,7 +13,7 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from anabranch.cluster import Cluster, load_cluster
 from anabranch.comm.processes import PROCESSES
-from anabranch.data import Dataset, Scale, Source, as_dataset
+from anabranch.data import Dataset, Source, as_dataset
 from anabranch.errors import UsageError, flag
 from anabranch.evaluation.measures import Metric
 from anabranch.fitting.former import Begun, as_begun, tell_spread_targets
@@ -23,15 +23,15 @@ from anabranch.fitting.whole_numbers import are_quantities
 from anabranch.models import DBN
 from anabranch.objectives import Loss
 from anabranch.objectives.numerics import FLOAT32, Numerics
-from anabranch.options.config import Config
+from anabranch.options.config import Config, grouped
 from anabranch.options.model import PROGRAM, ModelDescription
 from anabranch.options.phase import PhaseOptions
 from anabranch.options.tables import updated, with_usual
 from anabranch.records.folder import RunFolder
 from anabranch.records.progress import Display
-from anabranch.training.parts import Parts
-from anabranch.training.run import ResolvedRun, resolve
-from anabranch.training.session import tell_data, with_validation
+from anabranch.training.data import tell_data, with_validation
+from anabranch.training.resolve import resolve
+from anabranch.training.run import ResolvedRun, UserObjects
 from anabranch.training.trial import as_taken, try_out
 
 
@@ -44,9 +44,6 @@ class Given:
         data: to train on.
         test: to be tested on.
         loss: in place of the cross-entropy.
-        test_fraction: as for `anabranch.data.load`.
-        scale: as for `anabranch.data.load`.
-        labels: as for `anabranch.data.load`.
         cache: whether items of a data set of PyTorch are asked for once, and not in every epoch.
         steps_per_epoch: of each worker, on a stream.
         begun: how a run that goes on treats them.
@@ -57,9 +54,6 @@ class Given:
     data: Source
     test: Source | None = None
     loss: Loss | None = None
-    test_fraction: float = 0.2
-    scale: Scale = "auto"
-    labels: str | None = None
     cache: bool = False
     steps_per_epoch: int | None = None
     begun: Begun = field(default_factory=Begun)
@@ -78,7 +72,7 @@ class Given:
                 f"a {type(self.model).__name__} is no model: give a torch.nn.Module, or a name: 'mlp:784-500-10'."
             )
 
-    def options(self) -> dict[str, dict[str, Any]]:
+    def options(self) -> dict[str, Any]:
         """What the run's options say of them."""
         data = self.data if isinstance(self.data, str) else f"{PROGRAM}{type(self.data).__name__}"
         model: dict[str, Any] = {"model": self.model}
@@ -87,12 +81,9 @@ class Given:
             model = {"model": str(description), "units": self.model.layers[0].units}
         elif isinstance(self.model, nn.Module):
             model = {"model": str(ModelDescription("object", name=type(self.model).__name__))}
-        return {
-            "data": {"data": data, "test_fraction": self.test_fraction, "scale": self.scale, "labels": self.labels},
-            "model": model,
-        }
+        return {"data": data, **model}
 
-    def load(self, config: Config) -> tuple[Dataset, Parts]:
+    def load(self, config: Config) -> tuple[Dataset, UserObjects]:
         """The data, and what the trainer needs of the rest.
 
         Raises:
@@ -103,10 +94,11 @@ class Given:
             self.test,
             regression=self.loss is not None,
             seed=config.training.seed,
-            test_fraction=self.test_fraction,
-            scale=self.scale,
+            test_fraction=config.data.test_fraction,
+            scale=config.data.scale,
             own_module=self.module is not None and not isinstance(self.model, DBN),
-            labels=self.labels,
+            labels=config.data.labels,
+            header=config.data.header,
             rules=config.run.rules,
             anew=not self.cache,
             length=self._length(config),
@@ -114,10 +106,10 @@ class Given:
             as_pictures=None if self.module is None else partial(are_quantities, self.module),
         )
         if self.module is None:
-            return dataset, Parts()
+            return dataset, UserObjects()
         module, name, several = self.module, type(self.model).__name__, _modules(config) > 1
         if isinstance(self.model, DBN):
-            return dataset, Parts(lambda *_: module)
+            return dataset, UserObjects(lambda *_: module)
         tried, loss = replicas(module, self.loss, 1 + several)[-1]
         dataset = dataset.in_shape(shape) if shape else as_taken(tried, dataset, _numerics(config))
         if (columns := aligned(dataset, tried, loss, _numerics(config))) is not dataset and self.begun.counted:
@@ -126,7 +118,7 @@ class Given:
             dataset = columns
         sharing = None if config.layout.span == 1 else "split" if config.layout.parts is None else "parts"
         classifies = try_out(name, tried, dataset, _numerics(config), loss, module if several else None, sharing)
-        return dataset, Parts(lambda *_: module, self.loss, classifies)
+        return dataset, UserObjects(lambda *_: module, self.loss, classifies)
 
     def _length(self, config: Config) -> int | None:
         """How many examples of a stream an epoch has, on all workers."""
@@ -173,15 +165,13 @@ def _numerics(config: Config) -> Numerics:
     return dataclasses.replace(FLOAT32, device=training.place) if training.dtype == "auto" else training.numerics
 
 
-def as_config(given: Given, groups: dict[str, dict[str, Any]]) -> Config:
+def as_config(given: Given, options: dict[str, Any]) -> Config:
     """All options of a run, their types checked; those that are None keep their defaults.
 
     Raises:
         UsageError: a value has the wrong type, or a momentum goes with no such update rule.
     """
-    tables = given.options()
-    tables |= {name: tables.get(name, {}) | table for name, table in groups.items()}
-    said = {name: {k: v for k, v in table.items() if v is not None} for name, table in tables.items()}
+    said = grouped({name: value for name, value in (options | given.options()).items() if value is not None})
     config = updated(with_usual(Config(), given.name), said, "fit")
     PhaseOptions.of(config.training).check_momenta()
     if config.data.validation_fraction and not config.watched_fraction:

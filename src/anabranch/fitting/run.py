@@ -1,40 +1,28 @@
 """`anabranch.fit`: a run of `anabranch train`, from a Python program and with its own objects."""
 
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, nullcontext
-from dataclasses import replace
+from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
 
-import torch
 from torch import nn
 
 from anabranch.cluster import Cluster
-from anabranch.comm.base import Communicator
-from anabranch.comm.processes import PROCESSES
 from anabranch.data import Scale, Source
+from anabranch.data.formats.content import Header
 from anabranch.data.program.loader import batch_size_of
 from anabranch.errors import DataError, Interrupted, UsageError
 from anabranch.evaluation.measures import Metric
-from anabranch.fitting.folder import as_decided, run_folder
-from anabranch.fitting.given import Given, as_cluster, as_config, resolved
-from anabranch.fitting.interruption import Asked, heeding_ctrl_c, until_interrupted
-from anabranch.fitting.module import trained_model
-from anabranch.fitting.onmpi import fit_on_ranks
-from anabranch.fitting.result import Epoch, Fit, History, fit_of
+from anabranch.fitting.given import Given, as_cluster, as_config
+from anabranch.fitting.interruption import Asked
+from anabranch.fitting.result import Epoch, Fit, History
+from anabranch.fitting.session import fitted
 from anabranch.fitting.strategy import StrategyLike, named_strategy
 from anabranch.objectives import Loss
 from anabranch.optim import Decay, RuleName, Schedule
-from anabranch.options.config import Arithmetic, Config, Device, Kept, Steps, World
-from anabranch.records.checkpoint import load_world
-from anabranch.records.folder import RunFolder
-from anabranch.records.progress import Display, Silence, make_display
-from anabranch.simulate.plan import make_stage, unpriced
+from anabranch.options.config import GROUP_OF, Arithmetic, Device, Kept, Steps, World
 from anabranch.split.plan import Cut
-from anabranch.system.launch import cores
-from anabranch.system.started import joinable_ranks, own_rank, refuse_torchrun, started_ranks, torch_ranks
-from anabranch.training.device import with_device
-from anabranch.training.session import train_here, with_world
+
+_OF_RULES = ("optimizer", "learning_rate", "momentum", "schedule", "warm_up", "clip_norm", "decay", "weight_decay")
 
 
 def fit(
@@ -74,6 +62,7 @@ def fit(
     test_fraction: float = 0.2,
     scale: Scale = "auto",
     labels: str | None = None,
+    header: Header | None = None,
     augment: str | None = None,
     cache: bool = False,
     steps_per_epoch: int | None = None,
@@ -147,6 +136,7 @@ def fit(
         test_fraction: of `data`, where they have no test part of their own.
         scale: of features, as `--scale`; arrays that a module of your own gets stay as they are, but for bytes.
         labels: the column or array of the labels in a file, as `--labels`.
+        header: whether a table of text has names, "yes" or "no", as `--header`.
         augment: changes the training pictures at random, anew in every epoch, as `--augment`: "digits", "photos", or
             terms such as "rotate=15,shift=2,flip". They are [n, height, width] or [n, channels, height, width].
         cache: ask a `torch.utils.data.Dataset` for each item once, and keep it in memory; else it is asked in every
@@ -169,89 +159,14 @@ def fit(
         DivergedError: a loss or weights are no longer finite. (On MPI a rank that fails ends all.)
         Interrupted: a signal came, and a checkpoint was written to `out`.
     """
+    options = {name: value for name, value in locals().items() if name in GROUP_OF}  # which are those of `train`
     Asked.insist()
-    batch_size = batch_size_of(data) if batch_size is None else batch_size
-    given = Given(model, data, test, loss, test_fraction, scale, labels, cache, steps_per_epoch, metrics=metrics or {})
-    rule: dict[str, Any] = {"optimizer": optimizer, "learning_rate": learning_rate, "momentum": momentum}
-    rule |= {"schedule": schedule} | {"warm_up": warm_up, "clip_norm": clip_norm, "decay": decay}
-    rule |= {"weight_decay": weight_decay}
-    with _speaking_python(), named_strategy(strategy, rule) as (chosen, rule):
-        groups = {
-            "parallel": {**chosen, "every": every, "workers": workers, "world": world, "threads": threads}
-            | {"split": split, "cut": cut, "microbatches": microbatches, "recompute": recompute},
-            "data": {"validation_fraction": validation_fraction, "augment": augment},
-            "training": {**rule, "epochs": epochs, "batch_size": batch_size, "seed": seed, "dtype": dtype}
-            | {"device": device, "patience": patience, "keep": keep, "accumulate": accumulate, "steps": steps},
-            "run": {"out": None if out is None else str(out), "test_each_epoch": test_each_epoch},
-        }
-        config, history = as_config(given, groups), History(on_epoch)
-        return _run(config, given, as_cluster(cluster), history, resume=resume, progress=progress)
-
-
-def _run(
-    config: Config, given: Given, cluster: Cluster | None, history: History, *, resume: bool, progress: bool
-) -> Fit:
-    threads = torch.get_num_threads()
-    _check_started(config)
-    if not resume and config.run.out is not None and own_rank() == 0:
-        RunFolder(Path(config.run.out)).check_free()
-    if resume and config.run.out is not None:
-        given, config = given.as_in(RunFolder(Path(config.run.out))), as_decided(config)
-    config = with_device(with_world(config), (make_display() if progress and not own_rank() else Silence()).say)
-    if cluster is not None and config.parallel.world in PROCESSES:
-        raise UsageError(f"a cluster is simulated, world {config.parallel.world} is not: leave one of them out.")
-    if cluster is not None and given.module is not None and config.training.device != "cpu":
-        raise UsageError("on a cluster a module of your own is timed on the CPU: leave device out, or cluster.")
-    try:
-        if config.parallel.world in PROCESSES:
-            return fit_on_ranks(config, given, history, resume=resume, progress=progress)
-        with given.in_training(config):
-            display = make_display() if progress else Silence()
-            return _fit_here(config, given, cluster, history, display, resume=resume)
-    finally:
-        torch.set_num_threads(threads)
-
-
-def _check_started(config: Config) -> None:
-    """Refuse a world of processes that nobody has started: a program that runs cannot start itself anew."""
-    world, asked = config.parallel.world, max(config.parallel.workers, 2)
-    if world == "mpi":
-        refuse_torchrun("python script.py")
-    there, launcher = joinable_ranks(), f"mpirun -n {asked} python"
-    if world == "torch":
-        there, launcher = max(1, torch_ranks()), f"torchrun --nproc-per-node {asked}"
-    if world in PROCESSES and not started_ranks() and there < config.layout.ranks:
-        raise UsageError(
-            "no ranks were started, and a program that runs cannot start itself anew: start it by  "
-            f"{launcher} script.py"
-        )
-
-
-def _fit_here(
-    config: Config, given: Given, cluster: Cluster | None, history: History, display: Display, *, resume: bool
-) -> Fit:
-    run = resolved(config, given, cores(), display)
-    stage = None if cluster is None else make_stage(run, cluster, None)
-    if cluster and (missing := unpriced(run, cluster)):
-        display.say(missing)
-    folder = run_folder(run.config, stage.cluster if stage else None, resume=resume)
-    trained: list[nn.Module] = []
-
-    def finished(comm: Communicator, model: nn.Module, network: nn.Module | None, _summary: object) -> None:
-        if comm.rank == 0:
-            trained.append(trained_model(given.model, model, network))
-
-    run = replace(run, parts=replace(run.parts, records=[history], finished=finished))
-    with nullcontext() if folder else heeding_ctrl_c() as flag:
-        run = until_interrupted(run, flag) if flag else run
-        if stage is None:
-            summary, virtual = train_here(run, folder, display), None
-        else:
-            world = stage.world(start=load_world(folder.checkpoints) if folder else [])
-            summary = train_here(run, folder, display, world, staged=stage.staged, read=stage.read)
-            virtual = max(account.clock for account in world.ledger.accounts())
-    found = fit_of(trained[0], history.as_json(), summary, virtual)
-    return replace(found, interrupted=bool(flag and flag.signal_number))
+    options["batch_size"] = batch_size_of(data) if batch_size is None else batch_size
+    options["out"] = None if out is None else str(out)
+    given = Given(model, data, test, loss, cache, steps_per_epoch, metrics=metrics or {})
+    with _speaking_python(), named_strategy(strategy, {name: options[name] for name in _OF_RULES}) as chosen:
+        config = as_config(given, options | chosen)
+        return fitted(config, given, as_cluster(cluster), History(on_epoch), resume=resume, progress=progress)
 
 
 @contextmanager

@@ -17,8 +17,8 @@ StrategyLike = str | Strategy | type[Strategy]
 
 
 @contextmanager
-def named_strategy(strategy: StrategyLike, rule: dict[str, Any]) -> Iterator[tuple[dict[str, Any], dict[str, Any]]]:
-    """The options of `strategy`, which is found by them for a while, and of its update rule.
+def named_strategy(strategy: StrategyLike, rule: dict[str, Any]) -> Iterator[dict[str, Any]]:
+    """The options of `strategy`, which is found by them for a while, and of the update rule of an object.
 
     Args:
         strategy: as `fit` has it.
@@ -28,11 +28,11 @@ def named_strategy(strategy: StrategyLike, rule: dict[str, Any]) -> Iterator[tup
         UsageError: it is no strategy, or an object with a rule of its own, beside which another was given.
     """
     if isinstance(strategy, str):
-        yield {"strategy": strategy}, rule
+        yield {"strategy": strategy}
         return
     if isinstance(strategy, type):
         with registered(name := f"{PROGRAM}{strategy.__name__}", entry_of(strategy, strategy.__name__)):
-            yield {"strategy": name}, rule
+            yield {"strategy": name}
         return
     given = [option for option, value in rule.items() if value is not None]
     if given:
@@ -43,7 +43,7 @@ def named_strategy(strategy: StrategyLike, rule: dict[str, Any]) -> Iterator[tup
     with registered(name := f"{PROGRAM}{_described(strategy)}", entry := lent(strategy)):
         hosting: Any = getattr(strategy, "hosting", None)
         where = {"server": str(hosting), "copies": getattr(hosting, "copies", 1)} if entry.hosted else {}
-        yield {"strategy": name} | where, _options_of(getattr(strategy, "rule", None))
+        yield {"strategy": name} | where | _options_of(getattr(strategy, "rule", None))
 
 
 def _described(strategy: object) -> str:

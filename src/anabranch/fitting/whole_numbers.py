@@ -12,7 +12,7 @@ from anabranch.data.lazy.columns import Columns
 from anabranch.data.magnitude import LEARNABLE
 from anabranch.data.tensors import Array
 from anabranch.notices import notice
-from anabranch.training.run import TAKING_ANY_SIZE
+from anabranch.training.resolve import TAKING_ANY_SIZE
 from anabranch.training.trial import untouched
 
 _ROWS = 100  # looked at

@@ -188,7 +188,7 @@ class TrainingOptions:
             ValueError: it still is auto.
         """
         if self.dtype == "auto":
-            raise ValueError("dtype is still auto: decide it first (anabranch.training.autodtype.decided).")
+            raise ValueError("dtype is still auto: decide it first (anabranch.training.device.decided).")
         return self.dtype
 
     @property

@@ -28,8 +28,10 @@ from collections.abc import Collection
 from dataclasses import dataclass
 
 from anabranch.data import TODAY, Rules
+from anabranch.notices import notice
 from anabranch.optim import RuleName
 from anabranch.strategies.declaration import Entry
+from anabranch.wording import counted
 
 LEAST_BATCH = 20  # over all workers: with smaller ones the usual rates leave many units dead or saturated
 LEAST_STEPS = 8  # an epoch, however few the examples are
@@ -49,6 +51,9 @@ _OFFSET = 400.0  # squared length of the inputs' mean for which the usual rate s
 _SPRINGS = 80  # workers times the steps between two meetings: at most
 _SAMPLE, _SAMPLERS = 0.9, 4  # of the data, in a minibatch of line searches; most workers that draw as much
 _WARM_STEPS, _WARM_MOMENTUM = 320, 0.5  # of a warm start, whose gradients are not clipped
+
+WORTHWHILE = LEAST_ALONE * USUAL_STEPS
+"""Examples of a worker: with fewer its minibatch can shrink no further, and its epochs have fewer steps."""
 
 
 @dataclass(frozen=True)
@@ -166,3 +171,17 @@ def fitting_batch(examples: int, workers: int, rules: Rules = TODAY) -> int:
 def _batch(share: int, least: int) -> int:
     """Of a worker with a `share` of the examples: `least`, unless its epochs would have too few steps."""
     return max(min(USUAL_BATCH, max(share // USUAL_STEPS, min(least, share // LEAST_STEPS))), min(2, share), 1)
+
+
+def tell_idle(examples: int, workers: int, entry: Entry) -> None:
+    """A notice if fewer of the `workers` that share the `examples` would learn as much."""
+    if examples < TRIAL:
+        return
+    paying = max(1, examples // WORTHWHILE)
+    if workers > 1 and entry.overwrites:
+        notice(f"under {entry.name} workers overwrite what others learn, so that 1 would do as well: use fetch-add.")
+    elif workers > paying:
+        notice(
+            f"{workers} workers have {counted(examples // workers, 'example')} each: {paying} would do as well, and "
+            "sooner."
+        )

@@ -40,9 +40,11 @@ class Kind(IntEnum):
     PUSH = 1
     ROSTER = 2
     FAREWELL = 3
-    REST = 4  # from the first server to the others: let all servers bring their shards together
+    REST = 4  # from the first server to the others: bring all shards together; `version` is the epoch
     NEWS = 5  # the header of an answer, without weights
     WAIT = 6  # the same, when the epoch has ended that `version` says: this worker has finished its pass
+    SAVE = 7  # as REST, and write a checkpoint
+    CLOSE = 8  # from the first server to the others: all workers have ended
 
 
 @dataclass(frozen=True)

@@ -30,7 +30,7 @@ class ShardServer:
         crew: how many workers there were at first.
         tracker: of the task.
         charge: told how many weights were updated, for worlds in which that takes virtual time.
-        meet: what the other servers do with the first one's REST.
+        meet: what the other servers do with the first one's REST and SAVE.
         buffers: of the model on this rank: at the first server they become those of the first worker that lives.
         codec: of what is pushed and fetched, if it is compressed.
         answers: as the workers know them.
@@ -105,19 +105,18 @@ class ShardServer:
                 self._bury(lost)
         self._prune()
 
-    def call(self, epoch: int, *, save: bool = False, close: bool = False) -> None:
+    def call(self, kind: Kind, epoch: int) -> None:
         """As the first server, ask the others to bring their shards together where `epoch` begins or the task ends."""
         for server in range(1, self._shards.owners):
-            self._comm.send(Ask(Kind.REST, piece=close, version=epoch, examples=save).tensor(), server, Tag.REQUEST)
+            self._comm.send(Ask(kind, version=epoch).tensor(), server, Tag.REQUEST)
 
     def _obey(self, source: int, ask: Ask) -> tuple[int, float] | None:
-        if ask.kind == Kind.REST:
-            self._open = not ask.piece
-            if self._open:  # at the end everybody comes by itself
-                self._meet(ask)
-            return None
+        if ask.kind == Kind.CLOSE:
+            self._open = False  # at the end everybody comes by itself
+        elif ask.kind in (Kind.REST, Kind.SAVE):
+            self._meet(ask)
         if source not in self._working:
-            return None  # what was under way when its sender died: it counts as lost
+            return None  # a server; or what was under way when its sender died, which counts as lost
         if ask.stop:
             self._tracker.stopped(ask.stop)
         worker = self._workers[source]

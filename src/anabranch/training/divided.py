@@ -25,11 +25,10 @@ from anabranch.split.network import SplitNetwork
 from anabranch.split.rbm import SplitRBM
 from anabranch.system.tensorfile import mapped
 from anabranch.training.build import classifier_layers, layers, outlined
-from anabranch.training.parts import COMMON
 from anabranch.training.plans import FINE_TUNING, TRAINING
 from anabranch.training.pretrain import layer_name
 from anabranch.training.replica import divided
-from anabranch.training.run import ResolvedRun
+from anabranch.training.run import NO_OBJECTS, ResolvedRun
 
 
 def named(ranks: Sequence[int], each: int, servers: int) -> str:
@@ -162,7 +161,7 @@ class Divided:
 
     def _room_for(self, outline: nn.Module) -> nn.Module:
         """The whole, without values yet; an outline where nobody looks at it."""
-        if self._leads or self._run.parts.finished is not COMMON.finished:
+        if self._leads or self._run.parts.finished is not NO_OBJECTS.finished:
             for each in outline.layers if isinstance(outline, DBN) else [outline]:
                 lay_out(each, partial(mapped, folder=self._folder))
         return outline

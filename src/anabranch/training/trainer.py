@@ -31,6 +31,7 @@ from anabranch.strategies.shard import Rows
 from anabranch.strategies.ties import memory
 from anabranch.system import gpus
 from anabranch.system.signals import StopFlag
+from anabranch.training.data import same_data
 from anabranch.training.data_servers import Read, as_they_are, examples, prefetched, with_data_servers
 from anabranch.training.divided import Divided
 from anabranch.training.examination import Examination
@@ -40,7 +41,6 @@ from anabranch.training.prefetching import Prefetcher
 from anabranch.training.pretrain import pretrain
 from anabranch.training.replica import Replica, Undivided
 from anabranch.training.run import ResolvedRun
-from anabranch.training.samedata import same_data
 from anabranch.training.speed import with_speeds, works
 from anabranch.training.supervise import Supervision, supervise
 from anabranch.training.survivors import living, on_first, serving

@@ -11,7 +11,7 @@ from torch.utils.data import Dataset as TorchDataset
 
 from anabranch.data.dataset import Dataset
 from anabranch.data.division import assemble
-from anabranch.data.formats.content import Content
+from anabranch.data.formats.content import Content, Header
 from anabranch.data.lazy.asked import Unread
 from anabranch.data.lazy.items import Items
 from anabranch.data.lazy.stream import Stream
@@ -43,6 +43,7 @@ def as_dataset(
     scale: Scale = "auto",
     own_module: bool = False,
     labels: str | None = None,
+    header: Header | None = None,
     rules: Rules = TODAY,
     anew: bool = False,
     length: int | None = None,
@@ -63,6 +64,7 @@ def as_dataset(
             otherwise, but for bytes, which are pictures, and what `as_pictures` finds. Its classes are the labels' own
             numbers.
         labels: as for `load`.
+        header: as for `load`.
         rules: as for `load`.
         anew: whether items of a data set of PyTorch are to be asked for again in every epoch.
         length: how many examples an epoch of a stream (an `IterableDataset`) has.
@@ -80,11 +82,12 @@ def as_dataset(
             raise UsageError("test goes with arrays or a data set of PyTorch: a named one, or ours, has its own.")
         if isinstance(data, Dataset):
             return data, None
-        manner = Manner(labels=labels, regression=regression, own_module=own_module, rules=rules)
+        manner = Manner(labels=labels, header=header, regression=regression, own_module=own_module, rules=rules)
         parts = read(data, manner)
         return make(data, parts, scale=scale), None
-    if labels is not None:
-        raise UsageError(f"labels is {labels!r}, but only files have columns: give a pair (features, labels).")
+    for name, value in (("labels", labels), ("header", header)):
+        if value is not None:
+            raise UsageError(f"{name} is {value!r}, but only files have columns: give a pair (features, labels).")
     found = partial(_arrays, seed=seed, anew=anew, own_module=own_module)
     x, y = found(data, "the training data", length=length, trained=True)
     x_test, y_test = None, None

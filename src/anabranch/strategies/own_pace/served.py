@@ -14,7 +14,7 @@ from anabranch.comm.base import Communicator, Feature, Json
 from anabranch.errors import PeerLost
 from anabranch.server.client import Client
 from anabranch.server.encoder import Encoder
-from anabranch.server.messages import Answer, Ask, EpochAnswer, Final
+from anabranch.server.messages import Answer, Ask, EpochAnswer, Final, Kind
 from anabranch.server.partition import Partition, partition
 from anabranch.server.shard_server import ShardServer
 from anabranch.server.store import ShardStore
@@ -141,7 +141,7 @@ class _ServerPart:
         for examples, loss in self._server.serve():
             yield self._task.tally(loss / examples, examples)
         if self._tracker:
-            self._server.call(self._task.epoch, close=True)
+            self._server.call(Kind.CLOSE, self._task.epoch)
         self._bring()
         self._task.check_finite()
         self._report()
@@ -153,7 +153,7 @@ class _ServerPart:
 
     def _rest(self, conclude: Callable[[], None], epochs: int, save: bool) -> None:
         """As the first server: bring the weights together, conclude the epochs that end, and save if it is time."""
-        self._server.call(self._task.epoch + epochs, save=save)
+        self._server.call(Kind.SAVE if save else Kind.REST, self._task.epoch + epochs)
         self._bring()
         self._tell()
         conclude()
@@ -171,7 +171,7 @@ class _ServerPart:
         """As another server: the same."""
         self._bring()
         self._task.advance(ask.version)
-        if ask.examples:
+        if ask.kind == Kind.SAVE:
             self._task.save(self._colleagues)
 
     def _bring(self) -> None:

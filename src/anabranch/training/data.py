@@ -1,12 +1,62 @@
-"""That a run which goes on has the data with which it began, and that all its ranks have the same."""
+"""A run's data: read, announced, and the same on all ranks and when the run goes on."""
 
 from anabranch.comm.abilities import offstage
 from anabranch.comm.base import Communicator
 from anabranch.comm.tensors import share_text
-from anabranch.data import Dataset, Note, Sketch, sketch
+from anabranch.data import Dataset, Note, Sketch, load, sketch, watched
 from anabranch.data.former import formerly_scaled
 from anabranch.errors import DataError, flag
+from anabranch.options.config import Config
 from anabranch.records.folder import RunFolder
+from anabranch.records.progress import Display
+from anabranch.wording import COLUMNS, wrapped
+
+
+def load_data(config: Config, display: Display) -> Dataset:
+    """The data; `display` says what was read.
+
+    Raises:
+        UsageError, DataError: as `anabranch.data.load`.
+    """
+    options, looked_at = config.data, config.watched_fraction
+    dataset = load(
+        options.data,
+        labels=options.labels,
+        header=options.header,
+        rules=config.run.rules,
+        seed=config.training.seed,
+        test_fraction=options.test_fraction,
+        scale=options.scale,
+        classes=options.classes,
+        validation_fraction=0.0 if looked_at else options.validation_fraction,
+        dtype=config.training.kept,
+        narrow=True,
+    )
+    tell_data(dataset, display)
+    return with_validation(dataset, config, display)
+
+
+def with_validation(dataset: Dataset, config: Config, display: Display) -> Dataset:
+    """`dataset` with the validation part that training is to look at, if it is; `display` says so.
+
+    Raises:
+        UsageError, DataError: as `anabranch.data.watched`.
+    """
+    if not (fraction := config.watched_fraction):
+        return dataset
+    found = watched(dataset, fraction, config.training.seed)
+    display.say(
+        f"{len(found.validation or ()):,} of the training examples are held out to choose when to stop, or which epoch "
+        f"to keep; the result is measured on the {len(found.test):,} of the test part"
+    )
+    return found
+
+
+def tell_data(dataset: Dataset, display: Display) -> None:
+    """Say what was read: in a line, or in several of a terminal's width."""
+    if dataset.preparation:
+        for line in wrapped(dataset.preparation.says, COLUMNS):
+            display.say(line)
 
 
 def same_data(dataset: Dataset, comm: Communicator, folder: RunFolder | None) -> Dataset:

@@ -1,0 +1,140 @@
+"""A run carried out: alone, on simulated workers, or as one rank of MPI or torch.distributed."""
+
+import json
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing, contextmanager, nullcontext
+from pathlib import Path
+from typing import Any, TypeVar, cast
+
+import torch
+
+from anabranch.comm.base import Communicator
+from anabranch.comm.simulated import SimulatedWorld
+from anabranch.comm.tensors import share_text
+from anabranch.errors import PeerLost
+from anabranch.options.config import Config
+from anabranch.records.folder import RunFolder
+from anabranch.records.progress import Display
+from anabranch.strategies import Staged, as_it_is
+from anabranch.system.signals import StopFlag
+from anabranch.training.contended import told_of_others
+from anabranch.training.data_servers import Read, as_they_are
+from anabranch.training.resolve import make_ready
+from anabranch.training.run import ResolvedRun
+from anabranch.training.trainer import Trainer
+from anabranch.training.world import agreed, check_same_options, with_server
+
+R = TypeVar("R")
+Folder = TypeVar("Folder", bound=RunFolder | None)
+
+
+def set_up(
+    config: Config,
+    comm: Communicator | None,
+    display: Display,
+    resolved: Callable[[Config], ResolvedRun],
+    folder_of: Callable[[ResolvedRun], Folder],
+    foreseen: type[Exception] = Exception,
+) -> tuple[ResolvedRun, Folder]:
+    """The run and its folder, on every rank. Collective.
+
+    First by the first rank alone, which may have to download the data, decides dtype and device, and makes the folder.
+
+    Args:
+        config: all options, their world decided.
+        comm: of all ranks; None where this process holds them all.
+        display: of this rank.
+        resolved: loads the data, and resolves the run.
+        folder_of: makes the run's folder, or finds it, if it has one.
+        foreseen: what all are told of when it is raised on one.
+
+    Raises:
+        Exception: as `agreed`.
+    """
+
+    def first() -> tuple[ResolvedRun, Folder]:
+        return (run := resolved(config)), folder_of(run)
+
+    if comm is None:
+        return first()
+    check_same_options(config, comm)
+    config = with_server(config, comm, display)
+    if config.training.dtype != "auto":
+        make_ready(config.training.dtype, display)  # while the first rank loads the data
+    ready = agreed(comm, lambda: None if comm.rank else first(), foreseen)
+    dtype, device, path = json.loads(share_text(comm, json.dumps(_decisions(*ready) if ready else None)))
+    run = agreed(comm, lambda: ready[0] if ready else resolved(config.changed(dtype=dtype, device=device)), foreseen)
+    return run, cast(Folder, None if path is None else RunFolder(Path(path)))
+
+
+def _decisions(run: ResolvedRun, folder: RunFolder | None) -> tuple[str, str, str | None]:
+    """The dtype, the device, and where the run's folder is."""
+    return run.config.training.dtype, run.config.training.device, None if folder is None else str(folder.path)
+
+
+def drive(
+    run: ResolvedRun,
+    folder: RunFolder | None,
+    display: Display,
+    where: Communicator | SimulatedWorld | None = None,
+    *,
+    staged: Staged = as_it_is,
+    watched: bool = False,
+    read: Read = as_they_are,
+) -> dict[str, Any]:
+    """Train; return the summary, which is empty in all processes but the first.
+
+    Meanwhile the folder is this run's alone, and signals end it with a checkpoint.
+
+    Args:
+        run: to be trained.
+        folder: of the run; None: nothing is written, so that a signal does what it does in any program.
+        display: for its course; closed in the end.
+        where: the ranks of which this process is one; or the world in whose virtual time it holds them all. By default
+            it holds them all, and nothing has a price.
+        staged: as `Trainer`'s.
+        watched: as `Trainer`'s, where the options do not ask for it.
+        read: as `Trainer`'s.
+
+    Raises:
+        AnabranchError: as `Trainer.run`.
+    """
+    world, comm = (where, None) if isinstance(where, SimulatedWorld) else (None, where)
+    if comm is not None:
+        comm.barrier()  # the clock of rank 0 must not run while the others load the data
+    torch.set_num_threads(run.threads)
+    leads, watched = comm is None or comm.rank == 0, watched or run.config.run.test_each_epoch
+    holding = folder.held() if folder and leads else nullcontext()
+    listening = StopFlag().listening(announce=leads) if folder else nullcontext(StopFlag())
+    with _without_faint_numbers(), holding, listening as stop, closing(display):
+        trainer = Trainer(run, folder, display, stop, staged, world is not None, watched, read)
+        if comm is not None:
+            return trainer.run(comm) or {}
+        with told_of_others(run.threads, display):
+            return first_result((world or SimulatedWorld(run.ranks)).run(trainer.run))
+
+
+@contextmanager
+def _without_faint_numbers() -> Iterator[None]:
+    """Have this thread take numbers that are too small for all their digits for 0.
+
+    Where gradients fade, these would halve the speed.
+    """
+    flushed = not bool(torch.tensor(1e-38) * 0.1)
+    torch.set_flush_denormal(True)
+    try:
+        yield
+    finally:
+        torch.set_flush_denormal(flushed)
+
+
+def first_result(results: Sequence[R | None]) -> R:
+    """The result of the first rank that has one.
+
+    Raises:
+        PeerLost: none has, for those that would are dead.
+    """
+    found = next((result for result in results if result is not None), None)
+    if found is None:
+        raise PeerLost(range(len(results)))
+    return found

@@ -1,0 +1,170 @@
+"""From options to a run: device, data, model, steps, threads and precision, decided in this order and checked."""
+
+import threading
+from dataclasses import replace
+
+import torch
+from torch import nn
+from torch.nn.modules.batchnorm import _NormBase
+
+from anabranch.data import Dataset, check_sharding, check_unit_interval, smallest_batch
+from anabranch.data.augmentation.rows import augmented
+from anabranch.data.magnitude import (
+    offset_of,
+    tell_absent_classes,
+    tell_large_inputs,
+    tell_large_targets,
+    tell_regression,
+    variance_of,
+)
+from anabranch.errors import UsageError, flag
+from anabranch.models import DBN, mlp
+from anabranch.objectives import Precision, warm_up
+from anabranch.objectives.numerics import FLOAT32
+from anabranch.options.checks import check_ranges, check_settled
+from anabranch.options.config import Config
+from anabranch.options.phase import PhaseOptions
+from anabranch.options.settled import chosen_steps, settled
+from anabranch.options.steps import TRIAL, tell_idle
+from anabranch.records.eventfiles import check_tensorboard
+from anabranch.records.progress import Display
+from anabranch.system.launch import useful_threads
+from anabranch.training import plans
+from anabranch.training.build import fitting_model, outlined
+from anabranch.training.device import decided, decided_on_gpu, with_device
+from anabranch.training.plans import Phase
+from anabranch.training.run import NO_OBJECTS, ResolvedRun, UserObjects
+from anabranch.training.supervise import Supervision
+from anabranch.training.trial import as_taken, try_alone
+from anabranch.wording import COLUMNS, wrapped
+
+TAKING_ANY_SIZE = (nn.Embedding, nn.EmbeddingBag, _NormBase, nn.LayerNorm, nn.GroupNorm, nn.RMSNorm)
+
+PATIENCE = 2.5  # seconds of getting ready after which a word is due
+
+
+def resolve(
+    config: Config, dataset: Dataset, cores: int, display: Display, parts: UserObjects = NO_OBJECTS
+) -> ResolvedRun:
+    """Decide what `config` leaves open, and check everything; the run's threads are in force from now on.
+
+    Args:
+        config: all options, their world decided.
+        dataset: the data.
+        cores: for this process.
+        display: shows a dtype that is decided here.
+        parts: what a program gave.
+
+    Raises:
+        UsageError: an option is out of its range, does not fit the data, or two do not go together; or the model
+            cannot be built.
+        DataError: the data do not suit the model's units.
+    """
+    check_ranges(config)
+    config, dataset = with_device(config, display.say), dataset.fitting(config.model.description.outputs)
+    model = replace(config.model, model=str(fitting_model(config.model.description, dataset, config.run.rules)))
+    outline = outlined(parts.build, model, dataset)
+    if not config.model.description.layered:
+        dataset = as_taken(outline, dataset, FLOAT32)
+    gaussian = isinstance(outline, DBN) and outline.layers[0].units == "gaussian"
+    variance = variance_of(dataset.train) if gaussian else None
+    made = settled(
+        replace(config, model=model),
+        len(dataset.train),
+        layerwise=isinstance(outline, DBN),
+        variance=variance,
+        offset=0.0 if dataset.train.shape else offset_of(dataset.train),
+    )
+    if len(dataset.train) >= TRIAL and (told := chosen_steps(config, made)):
+        for line in wrapped(told, COLUMNS):
+            display.say(line)
+    config = made
+    parameters = sum(p.numel() for p in outline.parameters())
+    threads = config.parallel.threads or useful_threads(parameters, PhaseOptions.of(config.training).batch, cores)
+    torch.set_num_threads(threads)
+    choose = decided if config.training.device == "cpu" else decided_on_gpu
+    precision = choose(config.training.dtype, display.say)
+    config = config.changed(threads=threads, dtype=precision)
+    run = _checked(config, dataset, parts, threads, layerwise=isinstance(outline, DBN))
+    if not any(isinstance(part, TAKING_ANY_SIZE) for part in outline.modules()):
+        tell_large_inputs(dataset.train, dataset.name, "choose the scale standard (or minmax, for pictures)")
+    tell_idle(len(dataset.train), run.workers, run.training.entry)
+    if parts.loss is None:  # else it may ignore classes
+        if not tell_regression(dataset):
+            tell_absent_classes(dataset)
+    elif dataset.train.labels is not None:
+        tell_large_targets(dataset.train.labels, dataset.name)
+    if run.data_servers and config.data.augment is None and not dataset.train.mapped:
+        display.say("the examples lie in memory as they are: without --augment data servers gain next to nothing")
+    if isinstance(run.training.plan, Supervision) and not run.model.layered:
+        _check_smallest(run, outline)
+    make_ready(precision, display, pictures=run.model.of_pictures, augmented=config.data.augment is not None)
+    return replace(run, spare=cores > threads and config.parallel.world != "simulated")
+
+
+def _checked(config: Config, dataset: Dataset, parts: UserObjects, threads: int, *, layerwise: bool) -> ResolvedRun:
+    """The run that `config`, with nothing left open, describes."""
+    options, examples, kind = PhaseOptions.of(config.training), len(dataset.train), config.model.description.kind
+    if config.run.tensorboard:
+        check_tensorboard()
+    check_sharding(examples, config.parallel.workers, options.batch)
+    _check_accumulated(options, examples // config.parallel.workers)
+    training = plans.pretraining(config) if layerwise else plans.training(config)
+    check_settled(config)
+    augmented(dataset, config.data.augmentation, config.training.seed)  # refuses what are no pictures
+    if kind == "dbn" and config.model.units == "bernoulli":
+        check_unit_interval(dataset.train, dataset.name)
+    labelled = config.finetuning.finetune_epochs and dataset.classes
+    finetuning = _finetuning(config, examples) if layerwise and labelled else None
+    if finetuning is None and (chosen := config.finetuning.finetune_strategy):
+        raise UsageError(
+            f"{flag('finetune_strategy')} {chosen} is for fine-tuning, which needs a dbn, labels and "
+            f"{flag('finetune_epochs')} 1 or more: leave it out."
+        )
+    return ResolvedRun(
+        config, dataset, parts, config.layout.hosting, threads, config.training.numerics, training, finetuning
+    )
+
+
+def _check_accumulated(options: PhaseOptions, share: int) -> None:
+    """Refuse an update for no minibatch, or for more than an epoch has, where each worker has a `share` of examples."""
+    most = max(1, share // options.batch)
+    if not 1 <= options.accumulate <= most:
+        raise UsageError(
+            f"{flag('accumulate')} is {options.accumulate}, but a worker has {share:,} examples, in minibatches of "
+            f"{options.batch}: use 1 to {most}."
+        )
+
+
+def _finetuning(config: Config, examples: int) -> Phase[Supervision]:
+    options = PhaseOptions.of(config.finetuning)
+    check_sharding(examples, config.finetuning_workers, options.batch)
+    phase = plans.finetuning(config)
+    options.check_momenta()
+    mlp([1, 1], dropout=config.finetuning.finetune_dropout)  # refuses what is no probability, hours before it is needed
+    return phase
+
+
+def _check_smallest(run: ResolvedRun, network: nn.Module) -> None:
+    """Refuse batches of one example where a user's own network cannot learn from one."""
+    n, workers, parts = len(run.dataset.train), run.workers, run.training.plan.accumulate
+
+    def learns(size: int) -> bool:
+        return smallest_batch(n, workers, size * parts) // parts // run.config.parallel.microbatches > 1
+
+    batch = run.training.batch // parts
+    if learns(batch):
+        return
+    larger = next((size for size in range(batch + 1, n // workers // parts + 1) if learns(size)), None)
+    remedy = f"use {flag('batch_size')} {larger}" if larger else "use fewer workers, or more data"
+    try_alone(run.model.name, network, run.dataset, remedy)
+
+
+def make_ready(precision: Precision, display: Display, *, pictures: bool = False, augmented: bool = False) -> None:
+    """`warm_up`, with a word to those who wait for it."""
+    notice = threading.Timer(PATIENCE, display.say, ["compiling for this processor, once for all runs …"])
+    notice.start()
+    try:
+        warm_up(precision, pictures=pictures, augmented=augmented)
+    finally:
+        notice.cancel()
