@@ -58,8 +58,8 @@ from anabranch.server.partition import Partition, partition
 from anabranch.server.shard_server import ShardServer
 from anabranch.server.store import ShardStore
 from anabranch.server.tracker import TaskTracker, Worker
-from anabranch.server.traffic import Labour
-from anabranch.server.transport import Note, Transport
+from anabranch.server.traffic import WorkerTotals
+from anabranch.server.transport import PushInfo, Transport
 from anabranch.server.update import Add, Descend, Update
 from anabranch.system.launch import find_mpirun, mpirun_command
 from harness import report
@@ -314,7 +314,7 @@ def use_for(seconds: float, way: Transport, ring: "Ring") -> dict[str, Any]:
     end = time.monotonic() + seconds
     while time.monotonic() < end:
         spans[FETCH].append(span(lambda: way.start_fetch(ring.next(), 0)))
-        spans[PUSH].append(span(lambda: way.start_push(ring.next(), [0], Note(1))))
+        spans[PUSH].append(span(lambda: way.start_push(ring.next(), [0], PushInfo(1))))
     return spans
 
 
@@ -343,7 +343,7 @@ def time_transports(what: Job, comm: Communicator) -> dict[str, Any]:
             for name in SERVED:
                 client = Client(comm, shards(what))
                 found |= timed(name, client, ring, what)
-                client.farewell(Labour(), ring.next())
+                client.farewell(WorkerTotals(), ring.next())
             rounds.append(found)
     return {"rounds": rounds} if comm.rank == 1 else {}
 
@@ -370,7 +370,7 @@ def time_hosts(what: Job, comm: Communicator) -> dict[str, Any]:
         client = Client(comm, shards(what))
         found |= timed("served", client, ring, what)
         found |= beside(client, ring, what, compute)
-        client.farewell(Labour(), ring.next())
+        client.farewell(WorkerTotals(), ring.next())
         rounds.append(found)
     if comm.rank == 1:
         return {"rounds": rounds}
@@ -385,7 +385,7 @@ def timed(name: str, way: Transport, ring: "Ring", what: Job) -> Round:
     for _ in range(what.repeats):
         x = ring.next()
         began = time.perf_counter()
-        way.start_push(x, [0], Note(1)).wait()
+        way.start_push(x, [0], PushInfo(1)).wait()
         pushes.append(time.perf_counter() - began)
         if isinstance(way, Client):
             way.roster(1)
@@ -405,7 +405,7 @@ def beside(client: Client, ring: "Ring", what: Job, compute: Callable[[], None])
         under_way.wait()
 
     def push() -> None:
-        under_way = client.start_push(ring.next(), [0], Note(1))
+        under_way = client.start_push(ring.next(), [0], PushInfo(1))
         compute()
         under_way.wait()
         client.roster(1)

@@ -35,8 +35,8 @@ from anabranch.server.partition import partition
 from anabranch.server.shard_server import ShardServer
 from anabranch.server.store import ShardStore
 from anabranch.server.tracker import TaskTracker, Worker
-from anabranch.server.traffic import Labour
-from anabranch.server.transport import Note
+from anabranch.server.traffic import WorkerTotals
+from anabranch.server.transport import PushInfo
 from anabranch.server.update import Descend
 from anabranch.server.vectors import Push
 from anabranch.system.launch import find_mpirun, mpirun_command
@@ -117,10 +117,10 @@ def as_rank(found: Path, sizes: list[int], batches: list[int], rounds: int = 15)
             client = Client(comm, shards, encoder=Encoder(push=push))
             client.roster(1)  # the server is there
             began = time.perf_counter()
-            client.start_push(gradient, [0], Note(batch), factors).wait()
+            client.start_push(gradient, [0], PushInfo(batch), factors).wait()
             client.roster(1)
             taken[push].append(time.perf_counter() - began)
-            client.farewell(Labour(), torch.empty_like(w))
+            client.farewell(WorkerTotals(), torch.empty_like(w))
             if len(taken[push]) == rounds:
                 ms = 1e3 * statistics.median(taken[push])
                 told = {"batch": batch, "push": push, "formula": formula(push, sizes, batch)}

@@ -11,7 +11,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
-from anabranch.system.others import Watch, disturbance
+from anabranch.system.others import LoadWatch, disturbance
 from harness.worker import Settings
 
 ROOT = Path(__file__).parent.parent
@@ -120,7 +120,7 @@ def contest(entries: Sequence[Entry], cores: Sequence[int], folder: Path) -> Ite
 @contextmanager
 def others_told() -> Iterator[None]:
     """Say at the end if other programs computed meanwhile."""
-    watch = Watch()
+    watch = LoadWatch()
     yield
     if disturbed := disturbance(watch.share()):
         print(f"note: {disturbed}", flush=True)

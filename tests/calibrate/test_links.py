@@ -6,7 +6,7 @@ from anabranch.calibrate.assemble import Computing
 from anabranch.calibrate.assemble import cluster as assembled
 from anabranch.calibrate.collectives import Table, collectives, interface_latency, tables
 from anabranch.calibrate.contention import Alone, while_others_rest
-from anabranch.calibrate.fit import Fit
+from anabranch.calibrate.fit import FittedSpeed
 from anabranch.calibrate.links import Places, fit_link, ping_pong, places, repeats
 from anabranch.calibrate.measurements import Measurements
 from anabranch.cluster import (
@@ -50,7 +50,7 @@ def test_a_cluster_that_was_measured_is_charged_as_it_was() -> None:
 
     call, link = world(2).run(measure)[0]
     found = Measurements(2, 1, 2, 4, 1.0, call, inside=link)
-    computing = Computing(Fit((Speed(1e9),), 0.0, 0.0), 1e9, 4, AugmentationSpeed(1e8))
+    computing = Computing(FittedSpeed((Speed(1e9),), 0.0, 0.0), 1e9, 4, AugmentationSpeed(1e8))
     made = assembled("again", "", computing, [found], load_cluster("laptop"))
     assert made.network.interface_latency == pytest.approx(3e-6)
     assert made.network.inside.latency == pytest.approx(LINK.latency)

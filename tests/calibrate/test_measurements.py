@@ -8,7 +8,7 @@ import pytest
 
 from anabranch.calibrate.assemble import Computing, cluster, rounded
 from anabranch.calibrate.contention import Contention
-from anabranch.calibrate.fit import Fit
+from anabranch.calibrate.fit import FittedSpeed
 from anabranch.calibrate.links import Places
 from anabranch.calibrate.measurements import Measurements, averaged, measured, summed_up
 from anabranch.calibrate.report import about, sentences
@@ -16,7 +16,7 @@ from anabranch.cluster import AugmentationSpeed, Link, Measured, Speed, load_clu
 from anabranch.errors import AnabranchError
 
 COMPUTING = Computing(
-    Fit((Speed(1e11, "float32", "contrastive"),), 0.021, 0.15),
+    FittedSpeed((Speed(1e11, "float32", "contrastive"),), 0.021, 0.15),
     add_bandwidth=4.23456789e9,
     cores=2,
     augmentation=AugmentationSpeed(1e8, 5e7, 1.23456e-4),

@@ -5,8 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from network_helpers import block, cluster, flat, network
 
-from anabranch.cluster.collectives.measured import interpolate
-from anabranch.cluster.collectives.modes import OPERATIONS, price
+from anabranch.cluster.collectives.modes import OPERATIONS, interpolate, price
 from anabranch.cluster.collectives.operations import (
     allgather_doubling,
     allgather_ring,

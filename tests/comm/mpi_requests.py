@@ -21,7 +21,7 @@ from anabranch.comm import Communicator
 from anabranch.comm.mpi import MpiCommunicator
 from anabranch.comm.mpi import request as mpi_request
 from anabranch.comm.mpi.library import MPI
-from anabranch.comm.mpi.progress import PROGRESS, Progress
+from anabranch.comm.mpi.progress import PROGRESS, ProgressEngine
 from anabranch.comm.mpi.request import landing
 from anabranch.comm.mpi.window import MpiWindow
 from anabranch.errors import CommunicationError, ReceiveTimeout, Unsupported, UsageError
@@ -116,7 +116,7 @@ def check_the_thread_stands_still_when_nothing_is_under_way(comm: Communicator) 
             calls.append(threading.get_ident())
             return True
 
-    progress, operation = Progress(threaded=True), Counted()
+    progress, operation = ProgressEngine(threaded=True), Counted()
     progress.watch(operation)
     assert await_without_mpi(lambda: len(calls) >= 3)
     assert threading.get_ident() not in calls
@@ -135,7 +135,7 @@ def check_the_thread_stands_still_when_nothing_is_under_way(comm: Communicator) 
 
 
 def check_waiting_needs_no_thread(comm: Communicator) -> None:
-    with patch.object(mpi_request, "PROGRESS", Progress(threaded=False)) as progress:
+    with patch.object(mpi_request, "PROGRESS", ProgressEngine(threaded=False)) as progress:
         out = torch.zeros(LARGE)
         coming = comm.irecv(out, 1 - comm.rank)
         going = comm.isend(torch.ones(LARGE), 1 - comm.rank)

@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from anabranch.comm import SimulatedCommunicator, SimulatedWorld
-from anabranch.comm.simulated.deadlock import deadlock_sentence, name_ranks
+from anabranch.comm.simulated.scheduler import deadlock_sentence, name_ranks
 from anabranch.errors import CommunicationError, DeadlockError
 
 Program = Callable[[SimulatedCommunicator], None]

@@ -21,8 +21,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from anabranch.doctor.checklist import COLUMNS, conclusion, findings, lines, self_test_findings
-from anabranch.doctor.findings import Finding, note, ok, problem
-from anabranch.doctor.sights import Library, Mpi, Mpirun, SelfTest, Sight, Surroundings
+from anabranch.doctor.sights import Finding, Library, Mpi, Mpirun, SelfTest, Sight, Surroundings, note, ok, problem
 
 MIB = 1 << 20
 ROOT = replace(AROUND, root=True, container=True)

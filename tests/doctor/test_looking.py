@@ -12,13 +12,14 @@ from anabranch.doctor.bounded import Ended, run_bounded
 from anabranch.doctor.look import (
     core_limit,
     gpus_on,
+    kind,
     look_around,
     look_at_compiled,
     look_at_cores,
+    look_at_mpi,
     look_at_storage,
     look_at_torch,
 )
-from anabranch.doctor.look_mpi import kind, look_at_mpi
 
 SAYS_ITS_NUMBER = "echo $$ > partial; mv partial pid; sleep 100"
 

@@ -12,7 +12,7 @@ from anabranch.comm.simulated import SimulatedWorld
 from anabranch.comm.wrappers import Counting
 from anabranch.doctor.bounded import Ended
 from anabranch.doctor.exercise import ALLREDUCE, exercise, timings
-from anabranch.doctor.look_mpi import look_at_mpi
+from anabranch.doctor.look import look_at_mpi
 from anabranch.doctor.selftest import reading, self_test
 from anabranch.doctor.sights import Library, Mpi, Mpirun, SelfTest
 from anabranch.models import DBN

@@ -12,8 +12,8 @@ from anabranch.experiments.cell import Cell, Outcome
 from anabranch.experiments.drawing import draw
 from anabranch.experiments.findings import Comparison, Findings, markdown
 from anabranch.experiments.paper import Scope
+from anabranch.experiments.papers.degrazia2012.cells import LAYERS, exponent
 from anabranch.experiments.papers.degrazia2012.experiment import FULL, QUICK
-from anabranch.experiments.papers.degrazia2012.reading import LAYERS, exponent
 from anabranch.options.config import Config
 
 PAPER = PAPERS["degrazia2012"]

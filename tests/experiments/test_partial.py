@@ -11,9 +11,8 @@ import test_ma2014
 
 from anabranch.experiments.catalogue import PAPERS
 from anabranch.experiments.cell import Cell, Outcome
-from anabranch.experiments.findings import Findings
+from anabranch.experiments.findings import Findings, Known, NotYet, whole
 from anabranch.experiments.paper import Scope
-from anabranch.experiments.partial import Known, NotYet, whole
 
 MAKERS: dict[str, Callable[[Cell], Outcome]] = {
     "alowaisheq2015": test_alowaisheq2015.outcome_of,

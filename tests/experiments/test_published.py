@@ -11,8 +11,8 @@ from anabranch.experiments.catalogue import PAPERS
 from anabranch.experiments.cell import Outcome, finished
 from anabranch.experiments.findings import Comparison, Entry
 from anabranch.experiments.paper import Scope
+from anabranch.experiments.papers.degrazia2012.cells import exponent
 from anabranch.experiments.papers.degrazia2012.experiment import FULL
-from anabranch.experiments.papers.degrazia2012.reading import exponent
 from anabranch.experiments.papers.degrazia2012.tables import figure_1, figure_2, follow_up
 
 ROOT = Path(__file__).parents[2]

@@ -3,7 +3,7 @@ import io
 import torch
 from matplotlib import image
 
-from anabranch.finished.mosaic import GREY, mosaic, png
+from anabranch.finished.sampling import GREY, mosaic, png
 
 
 def test_tiles_stand_row_by_row_with_gaps_between() -> None:

@@ -10,7 +10,7 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 import anabranch
-from anabranch.fitting import Epoch, given
+from anabranch.fitting import Epoch, inputs
 from anabranch.notices import Notice
 
 X = np.random.default_rng(0).normal(size=(200, 6)).astype("f4")
@@ -70,7 +70,7 @@ def test_targets_that_met_every_output_do_so_still(
         return anabranch.fit(nn.Linear(6, 1), data, loss=squared, learning_rate=0.01, **OPTIONS | more)
 
     with monkeypatch.context() as former:
-        former.setattr(given, "aligned", lambda dataset, *_: dataset)
+        former.setattr(inputs, "aligned", lambda dataset, *_: dataset)
         with pytest.raises(KeyboardInterrupt):
             fitted(out=tmp_path / "run", **stopping)
     with pytest.warns(Notice, match="this run began under release 0.1.0"):

@@ -5,7 +5,7 @@ import math
 import torch
 
 from anabranch.kernels import numbered_states
-from anabranch.kernels.numbered import _words
+from anabranch.kernels.noise import _words
 
 
 def test_words_are_those_of_splitmix64() -> None:

@@ -8,8 +8,21 @@ from hypothesis import given
 from hypothesis import strategies as st
 from plotly import graph_objects
 
-from anabranch.report.charts import Axis, Series, apart, bars, lines, rounded, shown
-from anabranch.report.look import DARK, DASHES, LIGHT, MARKS, PATTERNS, THEMES
+from anabranch.report.charts import (
+    DARK,
+    DASHES,
+    LIGHT,
+    MARKS,
+    PATTERNS,
+    THEMES,
+    Axis,
+    Series,
+    apart,
+    bars,
+    lines,
+    rounded,
+    shown,
+)
 from anabranch.report.mistakes import confusion_chart
 
 X, Y = Axis("epoch", ticks=(1, 2)), Axis("error, %", from_zero=True)

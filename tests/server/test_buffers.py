@@ -18,7 +18,7 @@ from anabranch.objectives import BackPropagation
 from anabranch.objectives.wrapped import Penalised
 from anabranch.optim import Rule
 from anabranch.records.checkpoint import load_newest
-from anabranch.server.buffers import packed, unpack
+from anabranch.server.messages import packed, unpack
 from anabranch.simulate.stage import Stage
 from anabranch.strategies import Downpour, FixedEpochs, Hosting, Task
 from anabranch.testing.tasks import Quadratic, make_shard

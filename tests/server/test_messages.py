@@ -6,19 +6,19 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from anabranch.server.messages import Answer, Ask, EpochAnswer, Final, Kind, Tag
-from anabranch.server.transport import Heard
+from anabranch.server.messages import Answer, EpochAnswer, Final, Kind, RequestHeader, Tag
+from anabranch.server.transport import TaskStatus
 
 EXACT = st.integers(0, 2**53)
 LOSSES = st.floats(allow_nan=False)
 KINDS = st.sampled_from(Kind)
 
 
-@given(st.builds(Ask, KINDS, EXACT, EXACT, EXACT, LOSSES, EXACT, EXACT, LOSSES, EXACT))
-def test_a_request_comes_back(ask: Ask) -> None:
+@given(st.builds(RequestHeader, KINDS, EXACT, EXACT, EXACT, LOSSES, EXACT, EXACT, LOSSES, EXACT))
+def test_a_request_comes_back(ask: RequestHeader) -> None:
     x = ask.tensor()
-    back = Ask.read(x)
-    assert Ask.room().shape == x.shape
+    back = RequestHeader.read(x)
+    assert RequestHeader.room().shape == x.shape
     assert (x.dtype, x.shape) == (torch.float64, (9,))
     assert back == ask
     whole = (back.kind, back.piece, back.version, back.examples, back.taken, back.stop)
@@ -32,13 +32,13 @@ def test_an_answer_comes_back(answer: Answer) -> None:
     assert Answer.read(answer.tensor()) == answer
 
 
-@given(st.builds(Heard, EXACT, EXACT, EXACT, EXACT), EXACT)
-def test_answers_tell_how_the_task_stands(heard: Heard, version: int) -> None:
+@given(st.builds(TaskStatus, EXACT, EXACT, EXACT, EXACT), EXACT)
+def test_answers_tell_how_the_task_stands(status: TaskStatus, version: int) -> None:
     """The epoch with a quorum alone: without one they are as long as they were."""
-    long, short = (kind.read(kind.telling(heard, version).tensor()) for kind in (EpochAnswer, Answer))
+    long, short = (kind.read(kind.telling(status, version).tensor()) for kind in (EpochAnswer, Answer))
     assert long.version == short.version == version
-    assert long.heard == heard
-    assert short.heard == replace(heard, epoch=0)
+    assert long.status == status
+    assert short.status == replace(status, epoch=0)
 
 
 @given(st.builds(Final, EXACT, EXACT))
@@ -48,9 +48,9 @@ def test_the_last_word_comes_back(final: Final) -> None:
 
 
 def test_fields_have_their_places() -> None:
-    assert Ask(Kind.PUSH, 2, 3, 4, 0.5, 6, 7, 0.25, 8).tensor().tolist() == [1, 2, 3, 4, 0.5, 6, 7, 0.25, 8]
+    assert RequestHeader(Kind.PUSH, 2, 3, 4, 0.5, 6, 7, 0.25, 8).tensor().tolist() == [1, 2, 3, 4, 0.5, 6, 7, 0.25, 8]
     assert Answer(1, 2, 3, 4).tensor().tolist() == [1, 2, 3, 4]
-    assert Ask(Kind.REST, version=3).tensor().tolist() == [4, 0, 3, 0, 0, 0, 0, 0, 0]
+    assert RequestHeader(Kind.REST, version=3).tensor().tolist() == [4, 0, 3, 0, 0, 0, 0, 0, 0]
 
 
 def test_tags_differ() -> None:

@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from anabranch.comm.compression import codec
-from anabranch.server.mirror import Mirror
+from anabranch.server.encoder import Mirror
 
 
 @pytest.mark.parametrize("name", ["bf16", "int8", "topk:0.2"])
@@ -17,9 +17,9 @@ def test_the_worker_comes_near(name: str) -> None:
         if step == 1:
             shard = shard + torch.linspace(3, 1, 50)
         room = worker.room(found)
-        message = server.told(shard)
+        message = server.encode(shard)
         room.copy_(message)
-        worker.heard(room, found)
+        worker.decode(room, found)
         off.append(float((found - shard).abs().max()))
     assert off[0] == 0  # all of it, at first
     assert len(message) < shard.nbytes / 1.9

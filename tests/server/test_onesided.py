@@ -12,7 +12,7 @@ from anabranch.errors import UsageError
 from anabranch.optim import Rule
 from anabranch.server.onesided import OneSided, opened
 from anabranch.server.partition import contiguous, hashed
-from anabranch.server.transport import Heard, Note
+from anabranch.server.transport import PushInfo, TaskStatus
 from anabranch.server.update import Add, Descend, Put, Update
 
 P = 7
@@ -39,8 +39,8 @@ def fetched(way: OneSided) -> tuple[Tensor, list[int]]:
     return out, list(fetching.versions)
 
 
-def push(way: OneSided, x: float | Tensor, versions: list[int], note: Note | None = None) -> None:
-    way.start_push(x.clone() if isinstance(x, Tensor) else torch.full((P,), x), versions, note or Note()).wait()
+def push(way: OneSided, x: float | Tensor, versions: list[int], note: PushInfo | None = None) -> None:
+    way.start_push(x.clone() if isinstance(x, Tensor) else torch.full((P,), x), versions, note or PushInfo()).wait()
 
 
 def final(comm: SimulatedCommunicator, way: OneSided) -> tuple[Tensor, Tensor]:
@@ -97,7 +97,7 @@ def test_no_push_is_lost(update: Update, total: int, costs: Slow | None) -> None
     def program(comm: SimulatedCommunicator) -> tuple[Tensor, tuple[int, float], int]:
         with opened(comm, contiguous(P, 4), update, torch.zeros(P), None, 10, 99, (7, 0.5)) as way:
             for _ in range(25):
-                push(way, 1.0, fetched(way)[1], Note(2, 0.25))
+                push(way, 1.0, fetched(way)[1], PushInfo(2, 0.25))
             weights, _ = final(comm, way)
             return weights, way.used(), way.staleness.total()
 
@@ -182,7 +182,7 @@ def test_a_push_has_a_version_when_it_has_landed() -> None:
         seen = []
         with opened(comm, contiguous(P, 1), PLAIN, torch.zeros(P), None, 10, 99, (0, 0.0)) as way:
             if comm.rank == 0:
-                pushing = way.start_push(torch.ones(P), [0], Note())
+                pushing = way.start_push(torch.ones(P), [0], PushInfo())
                 comm.elapse(3)
                 assert not pushing.done()
                 assert way.staleness.total() == 0
@@ -203,23 +203,23 @@ def test_a_push_has_a_version_when_it_has_landed() -> None:
 
 
 def test_all_hear_of_the_books_and_of_a_wish() -> None:
-    def program(comm: SimulatedCommunicator) -> list[Heard]:
-        heard = []
+    def program(comm: SimulatedCommunicator) -> list[TaskStatus]:
+        status = []
         with opened(comm, contiguous(P, 3), Add(), torch.zeros(P), None, 10, 99, (0, 0.0)) as way:
             comm.elapse(comm.rank)
-            push(way, 0.0, [0, 0, 0], Note(5, 1.5))
-            heard.append(way.heard)
+            push(way, 0.0, [0, 0, 0], PushInfo(5, 1.5))
+            status.append(way.status)
             comm.elapse(3)
             if comm.rank == 1:
                 way.wish(130)
                 way.wish(130)  # once is enough
             comm.elapse(3)
             fetched(way)
-            heard.append(way.heard)
-        return heard
+            status.append(way.status)
+        return status
 
     worlds = SimulatedWorld(3).run(program)
-    assert worlds == [[Heard(5 * (rank + 1)), Heard(15, 130)] for rank in range(3)]
+    assert worlds == [[TaskStatus(5 * (rank + 1)), TaskStatus(15, 130)] for rank in range(3)]
 
 
 def test_the_rate_is_that_of_the_epoch_that_a_push_belongs_to() -> None:
@@ -230,7 +230,7 @@ def test_the_rate_is_that_of_the_epoch_that_a_push_belongs_to() -> None:
         rule = Rule("sgd", 1.0, schedule="linear", epochs=2)
         with opened(comm, contiguous(P, 1), Descend(rule), torch.zeros(P), None, 10, 2, (0, 0.0)) as way:
             for _ in range(6):
-                push(way, 1.0, fetched(way)[1], Note(5, 0.0))
+                push(way, 1.0, fetched(way)[1], PushInfo(5, 0.0))
                 seen.append(float(fetched(way)[0][0]))
         return seen
 

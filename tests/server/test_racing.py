@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from anabranch.server.racing import Racing
+from anabranch.server.onesided import Racing
 
 
 def ramp() -> Racing:

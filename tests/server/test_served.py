@@ -15,13 +15,13 @@ from anabranch.errors import PeerLost, ReceiveTimeout
 from anabranch.objectives import Objective
 from anabranch.optim import Rule
 from anabranch.server.client import Client
-from anabranch.server.messages import Ask, Final, Kind, Tag
+from anabranch.server.messages import Final, Kind, RequestHeader, Tag
 from anabranch.server.partition import Partition, Piece, hashed
 from anabranch.server.shard_server import ShardServer
 from anabranch.server.store import ShardStore
 from anabranch.server.tracker import TaskTracker, Worker
-from anabranch.server.traffic import Labour
-from anabranch.server.transport import FINISHED, Heard, Note
+from anabranch.server.traffic import WorkerTotals
+from anabranch.server.transport import FINISHED, PushInfo, TaskStatus
 from anabranch.server.update import Add, Descend, Put, Update
 from anabranch.strategies import Downpour, EpochReport, FixedEpochs, Hosting, Shard, Silent, Task
 from anabranch.strategies.shard import SERVES
@@ -29,7 +29,7 @@ from anabranch.testing.tasks import Quadratic, TrafficJournal, make_shard, train
 from anabranch.types import Batch, Step
 
 P = 6
-LABOUR = Labour(computed=5, pushed=5)
+LABOUR = WorkerTotals(computed=5, pushed=5)
 RANKS = Hosting("ranks", 1)
 
 
@@ -40,8 +40,8 @@ class Ledger(TaskTracker):
         self.used, self.loss, self.stop = 0, 0.0, 0
         self.dead: list[Worker] = []
 
-    def heard(self) -> Heard:
-        return Heard(self.used, self.stop, len(self.dead))
+    def status(self) -> TaskStatus:
+        return TaskStatus(self.used, self.stop, len(self.dead))
 
     def applied(self, examples: int, loss: float) -> None:
         self.used, self.loss = self.used + examples, self.loss + loss
@@ -72,7 +72,7 @@ class Served:
         self.ledger, self.shards = Ledger(), shards or hashed(P, servers, 2)  # of 3 servers each has one
         self.stores: list[ShardStore] = []
         self.yielded: list[tuple[int, float]] = []
-        self.labours: list[Labour] = []
+        self.labours: list[WorkerTotals] = []
         self._programs, self._update, self._seconds = programs, update or Add(), seconds
         self.results = SimulatedWorld(servers + len(programs), costs).run(self._program)[servers:]
 
@@ -111,7 +111,7 @@ def fetch(client: Client, taken: int = 0) -> tuple[Tensor, list[int]]:
 
 
 def push(client: Client, x: float, versions: list[int], examples: int = 5, loss: float = 1.5) -> None:
-    client.start_push(torch.full((P,), x), versions, Note(examples, loss)).wait()
+    client.start_push(torch.full((P,), x), versions, PushInfo(examples, loss)).wait()
 
 
 def farewell(client: Client) -> tuple[Final, list[float], Tensor]:
@@ -182,21 +182,21 @@ def test_what_a_push_does(update: Update, left: float) -> None:
 def test_a_worker_hears_of_all_examples_its_own_last_push_included() -> None:
     """The first knows of its own at once, and of the other's with the next fetch."""
 
-    def first(comm: SimulatedCommunicator, client: Client) -> list[Heard]:
-        heard = []
+    def first(comm: SimulatedCommunicator, client: Client) -> list[TaskStatus]:
+        status = []
         _, versions = fetch(client)
         push(client, 1.0, versions)
-        heard.append(client.heard)
+        status.append(client.status)
         comm.elapse(2)
         fetch(client)
-        heard.append(client.heard)
+        status.append(client.status)
         comm.elapse(2)
         under_way = client.start_fetch(torch.zeros(P), 0)
         push(client, 1.0, versions, examples=7)
         under_way.wait()  # it was answered before the push came
-        heard.append(client.heard)
+        status.append(client.status)
         farewell(client)
-        return heard
+        return status
 
     def second(comm: SimulatedCommunicator, client: Client) -> None:
         comm.elapse(1)
@@ -206,51 +206,51 @@ def test_a_worker_hears_of_all_examples_its_own_last_push_included() -> None:
         fetch(client)
         farewell(client)
 
-    heard, _ = Served(first, second).results
-    assert heard == [Heard(5), Heard(8), Heard(15, 130)]
+    status, _ = Served(first, second).results
+    assert status == [TaskStatus(5), TaskStatus(8), TaskStatus(15, 130)]
 
 
 def test_who_pushes_and_does_not_fetch_hears_and_is_heard() -> None:
     """With the second push, which no fetch has preceded; the first follows a fetch, which brings the news."""
 
-    def seldom(comm: SimulatedCommunicator, client: Client) -> list[Heard]:
-        heard = []
+    def seldom(comm: SimulatedCommunicator, client: Client) -> list[TaskStatus]:
+        status = []
         _, versions = fetch(client)
         comm.elapse(2)
         for _ in range(2):
             push(client, 1.0, versions)
-            heard.append(client.heard)
+            status.append(client.status)
         client.wish(130)
         push(client, 1.0, versions)
-        heard.append(client.heard)
+        status.append(client.status)
         farewell(client)
-        return heard
+        return status
 
-    def often(comm: SimulatedCommunicator, client: Client) -> Heard:
+    def often(comm: SimulatedCommunicator, client: Client) -> TaskStatus:
         push(client, 1.0, fetch(client)[1], examples=3)
         comm.elapse(4)
         fetch(client)
         farewell(client)
-        return client.heard
+        return client.status
 
-    heard, other = Served(seldom, often).results
-    assert heard == [Heard(5), Heard(13), Heard(18, 130)]
-    assert other == Heard(18, 130)
+    status, other = Served(seldom, often).results
+    assert status == [TaskStatus(5), TaskStatus(13), TaskStatus(18, 130)]
+    assert other == TaskStatus(18, 130)
 
 
 def test_an_old_answer_does_not_undo_a_newer_one() -> None:
-    def program(comm: SimulatedCommunicator, client: Client) -> list[Heard]:
-        pushing = client.start_push(torch.ones(P), [0] * 3, Note(5, 1.0))
+    def program(comm: SimulatedCommunicator, client: Client) -> list[TaskStatus]:
+        pushing = client.start_push(torch.ones(P), [0] * 3, PushInfo(5, 1.0))
         client.wish(130)
         fetch(client)
-        heard = [client.heard]
+        status = [client.status]
         pushing.wait()
-        heard.append(client.heard)
+        status.append(client.status)
         farewell(client)
-        return heard
+        return status
 
-    (heard,) = Served(program).results
-    assert heard == [Heard(5, 130)] * 2
+    (status,) = Served(program).results
+    assert status == [TaskStatus(5, 130)] * 2
 
 
 class Sized(ZeroCosts):
@@ -275,7 +275,7 @@ class Late(ZeroCosts):
 def pushes_a_ramp(comm: SimulatedCommunicator, client: Client) -> tuple[Tensor, Tensor]:
     """1, 2, 3, ...; and what a fetch and the farewell bring of it."""
     comm.elapse(1)
-    client.start_push(torch.arange(1.0, P + 1), [0, 0, 0], Note(5, 1.5)).wait()
+    client.start_push(torch.arange(1.0, P + 1), [0, 0, 0], PushInfo(5, 1.5)).wait()
     return fetch(client)[0], farewell(client)[2]
 
 
@@ -292,31 +292,31 @@ def test_shards_of_one_server_do_not_overtake_each_other(costs: Callable[[], Cos
 def test_a_push_does_not_overtake_the_question_before_it() -> None:
     """Or its examples would count twice: as used, and as not yet heard of."""
 
-    def program(comm: SimulatedCommunicator, client: Client) -> Heard:
+    def program(comm: SimulatedCommunicator, client: Client) -> TaskStatus:
         comm.elapse(1)
         under_way = client.start_fetch(torch.zeros(P), 0)
         push(client, 1.0, [0], examples=7)
         under_way.wait()
         farewell(client)
-        return client.heard
+        return client.status
 
-    assert Served(program, shards=hashed(P, 1, P), costs=Late()).results == [Heard(7)]
+    assert Served(program, shards=hashed(P, 1, P), costs=Late()).results == [TaskStatus(7)]
 
 
 def begins_a_push(comm: SimulatedCommunicator, client: Client) -> None:
     """Dies with the header sent, and the weights not."""
     fetch(client, 5)
     comm.elapse(1)
-    client.ask(0, Ask(Kind.PUSH, 0, 0, 5, 1.5, taken=5)).wait()
+    client.ask(0, RequestHeader(Kind.PUSH, 0, 0, 5, 1.5, taken=5)).wait()
     raise RankDied
 
 
 def pushes_a_part(comm: SimulatedCommunicator, client: Client) -> None:
     """Dies with the first shard pushed, and the second's header sent. Its examples have counted with the first."""
     fetch(client, 5)
-    client.ask(0, Ask(Kind.PUSH, 0, 0, 5, 1.5, taken=5)).wait()
+    client.ask(0, RequestHeader(Kind.PUSH, 0, 0, 5, 1.5, taken=5)).wait()
     comm.send(torch.ones(2), 0, Tag.PAYLOAD)
-    client.ask(client._shards.pieces[1].owner, Ask(Kind.PUSH, 1)).wait()
+    client.ask(client._shards.pieces[1].owner, RequestHeader(Kind.PUSH, 1)).wait()
     raise RankDied
 
 
@@ -325,7 +325,7 @@ def leaves_an_answer(comm: SimulatedCommunicator, client: Client) -> None:
     _, versions = fetch(client, 5)
     push(client, 1.0, versions)
     comm.elapse(1)
-    client.ask(0, Ask(Kind.FETCH, 0, taken=12)).wait()
+    client.ask(0, RequestHeader(Kind.FETCH, 0, taken=12)).wait()
     raise RankDied
 
 
@@ -350,7 +350,7 @@ def goes_without_farewell(comm: SimulatedCommunicator, client: Client) -> None:
 def is_lost_in_its_farewell(comm: SimulatedCommunicator, client: Client) -> None:
     """Says it, and dies before it tells what it did."""
     push(client, 1.0, fetch(client, 5)[1])
-    client.ask(0, Ask(Kind.FAREWELL, taken=5)).wait()
+    client.ask(0, RequestHeader(Kind.FAREWELL, taken=5)).wait()
     raise RankDied
 
 
@@ -383,7 +383,7 @@ def test_one_that_has_said_farewell_and_dies_is_not_missed() -> None:
 
     def leaves(comm: SimulatedCommunicator, client: Client) -> None:
         push(client, 1.0, fetch(client, 5)[1])
-        client.ask(0, Ask(Kind.FAREWELL, taken=5)).wait()
+        client.ask(0, RequestHeader(Kind.FAREWELL, taken=5)).wait()
         comm.send(LABOUR.tensor(), 0, Tag.PAYLOAD)
         raise RankDied
 
@@ -420,11 +420,11 @@ def test_the_roster_names_the_dead() -> None:
 
 def takes_everything(comm: SimulatedCommunicator) -> None:
     """What a server does that gives no answers, until nobody has asked for 10 s."""
-    header = Ask.room()
+    header = RequestHeader.room()
     while True:
         try:
             source = comm.recv(header, None, Tag.REQUEST, timeout=10)
-            if Ask.read(header).kind == Kind.PUSH:
+            if RequestHeader.read(header).kind == Kind.PUSH:
                 comm.recv(torch.zeros(2), source, Tag.PAYLOAD)
         except PeerLost:
             continue
@@ -581,7 +581,7 @@ def test_a_death_that_an_answer_meets_first_is_heard_of_all_the_same() -> None:
 
     def lives(comm: SimulatedCommunicator, client: Client) -> list[int]:
         comm.elapse(0.1)
-        client.start_push(torch.ones(P), [0, 0, 0], Note(5, 1.0))  # the server is busy with it until 3.1
+        client.start_push(torch.ones(P), [0, 0, 0], PushInfo(5, 1.0))  # the server is busy with it until 3.1
         asked = client.start_fetch(torch.zeros(P), 5)
         asked.wait()
         farewell(client)
@@ -599,13 +599,13 @@ def test_what_the_dead_have_under_way_is_not_applied_once_they_are_buried() -> N
     def dies(comm: SimulatedCommunicator, client: Client) -> None:
         client.start_fetch(torch.zeros(P), 5)
         comm.elapse(0.2)
-        client.start_push(torch.ones(P), [0, 0, 0], Note(5, 1.0))
+        client.start_push(torch.ones(P), [0, 0, 0], PushInfo(5, 1.0))
         comm.elapse(0.3)
         raise RankDied
 
     def lives(comm: SimulatedCommunicator, client: Client) -> list[int]:
         comm.elapse(0.1)
-        client.start_push(torch.ones(P), [0, 0, 0], Note(5, 1.0))
+        client.start_push(torch.ones(P), [0, 0, 0], PushInfo(5, 1.0))
         client.start_fetch(torch.zeros(P), 5).wait()
         return [int(w) for w in farewell(client)[2]]
 

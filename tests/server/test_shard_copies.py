@@ -12,8 +12,7 @@ from anabranch.optim import Rule
 from anabranch.server.copies.holders import AllCopiesLost, Holders, holders, order
 from anabranch.server.copies.messages import Between, Order, Parcel
 from anabranch.server.copies.replication import Backups, Replication
-from anabranch.server.copies.shard import ShardCopy
-from anabranch.server.copies.snapshot import Snapshot
+from anabranch.server.copies.shard import ShardCopy, Snapshot
 from anabranch.server.messages import Tag
 from anabranch.server.outbox import Outbox
 from anabranch.server.partition import Piece, contiguous, hashed

@@ -6,36 +6,42 @@ from dataclasses import fields
 from hypothesis import given
 from hypothesis import strategies as st
 
-from anabranch.server.traffic import Labour, Traffic, added, gathered, mean
+from anabranch.server.traffic import Traffic, WorkerTotals, added, gathered, mean
 
 EXACT = st.integers(0, 2**53)
 SECONDS = st.floats(0, 1e9)
-LABOURS = st.builds(Labour, *[EXACT] * 6, SECONDS, SECONDS)
-SMALL = st.builds(Labour, *[st.integers(0, 1000)] * 6, st.integers(0, 99).map(float), st.integers(0, 99).map(float))
+LABOURS = st.builds(WorkerTotals, *[EXACT] * 6, SECONDS, SECONDS)
+SMALL = st.builds(
+    WorkerTotals, *[st.integers(0, 1000)] * 6, st.integers(0, 99).map(float), st.integers(0, 99).map(float)
+)
 
-FIRST = Labour(computed=50, pushed=40, fetches=10, pushes=8, fetched_bytes=400, pushed_bytes=320, seconds=4, waiting=1)
-SECOND = Labour(computed=30, pushed=30, fetches=6, pushes=6, fetched_bytes=240, pushed_bytes=240, seconds=2, waiting=1)
+FIRST = WorkerTotals(
+    computed=50, pushed=40, fetches=10, pushes=8, fetched_bytes=400, pushed_bytes=320, seconds=4, waiting=1
+)
+SECOND = WorkerTotals(
+    computed=30, pushed=30, fetches=6, pushes=6, fetched_bytes=240, pushed_bytes=240, seconds=2, waiting=1
+)
 
 
 @given(LABOURS)
-def test_labour_travels_as_numbers(labour: Labour) -> None:
+def test_labour_travels_as_numbers(labour: WorkerTotals) -> None:
     numbers = labour.numbers()
     assert all(type(number) is float for number in numbers)
-    back = Labour.of(numbers)
+    back = WorkerTotals.of(numbers)
     assert back == labour
-    assert [type(getattr(back, f.name)) for f in fields(Labour)] == [int] * 6 + [float] * 2
+    assert [type(getattr(back, f.name)) for f in fields(WorkerTotals)] == [int] * 6 + [float] * 2
 
 
 @given(st.lists(SMALL, max_size=5))
-def test_sums_are_field_by_field(labours: list[Labour]) -> None:
+def test_sums_are_field_by_field(labours: list[WorkerTotals]) -> None:
     total = added(labours)
-    for f in fields(Labour):
+    for f in fields(WorkerTotals):
         assert getattr(total, f.name) == sum(getattr(labour, f.name) for labour in labours)
 
 
 def test_added_by_hand() -> None:
-    assert added([FIRST, SECOND]) == Labour(80, 70, 16, 14, 640, 560, 6.0, 2.0)
-    assert added([]) == Labour()
+    assert added([FIRST, SECOND]) == WorkerTotals(80, 70, 16, 14, 640, 560, 6.0, 2.0)
+    assert added([]) == WorkerTotals()
 
 
 def test_gathered_by_hand() -> None:

@@ -11,9 +11,8 @@ from anabranch.models import RBM
 from anabranch.objectives import ContrastiveDivergence
 from anabranch.optim import Rule
 from anabranch.seeding import generator
-from anabranch.simulate.charged import Charged
+from anabranch.simulate.charged import Charged, Uncomputed
 from anabranch.simulate.stage import Stage
-from anabranch.simulate.uncomputed import Uncomputed
 from anabranch.types import Batch
 
 LOAD = Load("contrastive", parameters=38, flop=300, activities=16)

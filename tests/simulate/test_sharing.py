@@ -10,7 +10,7 @@ from anabranch.cluster import Straggling, load_cluster
 from anabranch.errors import UsageError
 from anabranch.options.config import ModelOptions
 from anabranch.simulate.outline import outline
-from anabranch.simulate.sharing import MARGIN, Job, candidates, choose, priced, told
+from anabranch.simulate.sharing import MARGIN, Job, candidates, choose, describe_choice, priced
 
 SMALL_CNN = "cnn:1x12x12-conv4@3-max2-conv8@3-200-10"
 
@@ -84,7 +84,7 @@ def test_ways_without_memory_are_left_out() -> None:
     tight = replace(task, memory=task.needed(whole) - 1)
     found = choose(tight)
     assert found.best.way.sharing.ranks > 1
-    assert "all of the network would take 49.8 MB in a process" in told(found)
+    assert "all of the network would take 49.8 MB in a process" in describe_choice(found)
     with pytest.raises(UsageError, match=r"no way fits into 1 MB a process: 1 replica of 4 ranks .* give each process"):
         choose(replace(task, memory=1e6))
 
@@ -113,7 +113,7 @@ def test_what_cannot_be_cut_stays_whole_and_says_why() -> None:
         task = Job(Own(), 8, 10, 2, load_cluster("laptop"))
     found = choose(task)
     assert found.best.way.sharing.ranks == 1
-    assert "it cannot be shared out: Own is no sequence of layers" in told(found)
+    assert "it cannot be shared out: Own is no sequence of layers" in describe_choice(found)
     with pytest.raises(UsageError, match=r"2 processes are too many for 1 examples an update, .* Own is no sequence"):
         choose(replace(task, batch=1))
 
@@ -121,6 +121,6 @@ def test_what_cannot_be_cut_stays_whole_and_says_why() -> None:
 def test_the_sentence_has_the_figures_of_both_sides() -> None:
     found = choose(job("mlp:64-2000-2000-10", "ethernet-1g"))
     whole = next(cost for cost in found.costs if cost.way.sharing.ranks == 1)
-    assert str(found.best.way) in told(found)
-    assert f"4 replicas of 1 rank: {1e3 * whole.seconds:.0f} ms a step" in told(found)
-    assert "to average 4.15 million weights" in told(found)
+    assert str(found.best.way) in describe_choice(found)
+    assert f"4 replicas of 1 rank: {1e3 * whole.seconds:.0f} ms a step" in describe_choice(found)
+    assert "to average 4.15 million weights" in describe_choice(found)

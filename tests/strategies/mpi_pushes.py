@@ -16,7 +16,7 @@ from anabranch.data import Examples, shard
 from anabranch.objectives import Objective
 from anabranch.optim import Rule
 from anabranch.server.client import Client
-from anabranch.server.messages import Ask, Kind
+from anabranch.server.messages import Kind, RequestHeader
 from anabranch.server.update import Add, Put, Update
 from anabranch.strategies import FixedEpochs, Hosting, Shard, Silent, Task
 from anabranch.strategies.own_pace.plan import Plan
@@ -95,7 +95,7 @@ def total(
     return [float(w.min()), float(w.max())], journal.staleness, int(objective.owner)
 
 
-def crossing(client: Client, server: int, what: Ask) -> Request:
+def crossing(client: Client, server: int, what: RequestHeader) -> Request:
     """As `Client.ask`; but the first worker is late at the second server, and the second worker at the first server."""
     if what.kind == Kind.FAREWELL and (client._comm.rank, server) in ((2, 1), (3, 0)):
         time.sleep(0.6 if server else 0.2)

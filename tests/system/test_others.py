@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from anabranch.system.others import Watch, disturbance
+from anabranch.system.others import LoadWatch, disturbance
 
 COMPUTE = "import time\nwhile time.process_time() < {}: pass"
 
@@ -23,7 +23,7 @@ def one_core() -> Iterator[None]:
 
 def test_what_nobody_here_has_started_is_others() -> None:
     """A shell that ends at once leaves its program to the system."""
-    watch = Watch()
+    watch = LoadWatch()
     subprocess.run(["sh", "-c", '"$0" -c "$1" &', sys.executable, COMPUTE.format(1)], check=True)
     time.sleep(0.8)
     assert disturbance(watch.share()).startswith("other programs had ")
@@ -31,7 +31,7 @@ def test_what_nobody_here_has_started_is_others() -> None:
 
 @pytest.mark.parametrize("ended", [True, False])
 def test_what_this_process_has_started_is_its_own(ended: bool) -> None:
-    watch, began = Watch(), time.monotonic()
+    watch, began = LoadWatch(), time.monotonic()
     more = "" if ended else "\nprint(flush=True)\ninput()"
     with subprocess.Popen(
         [sys.executable, "-c", COMPUTE.format(0.6) + more], stdin=subprocess.PIPE, stdout=subprocess.PIPE

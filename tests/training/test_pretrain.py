@@ -11,7 +11,7 @@ from anabranch.errors import UsageError
 from anabranch.models import DBN
 from anabranch.objectives import DenoisingAutoencoder
 from anabranch.optim import Rule
-from anabranch.options.draw import Draw
+from anabranch.options.phase import Draw
 from anabranch.seeding import derive_seed, generator
 from anabranch.strategies import Averaging, Convergence, EpochReport, FixedEpochs, Silent, Stopping
 from anabranch.testing.tasks import FEATURES, examples, make_shard

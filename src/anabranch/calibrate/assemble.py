@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from anabranch.calibrate.fit import Fit
+from anabranch.calibrate.fit import FittedSpeed
 from anabranch.calibrate.measurements import Measurements
 from anabranch.cluster import AugmentationSpeed, Cluster, Link, Network, Nodes
 from anabranch.cluster.tables import tables
@@ -22,7 +22,7 @@ class Computing:
         augmentation: how fast it changes pictures.
     """
 
-    fit: Fit
+    fit: FittedSpeed
     add_bandwidth: float
     cores: int
     augmentation: AugmentationSpeed

@@ -28,7 +28,7 @@ class Row:
 
 
 @dataclass(frozen=True)
-class Fit:
+class FittedSpeed:
     """Speeds, and how well they explain the steps that they were fitted to.
 
     Attributes:
@@ -42,14 +42,14 @@ class Fit:
     worst_error: float
 
 
-def fit(rows: Sequence[Row]) -> Fit:
+def fit(rows: Sequence[Row]) -> FittedSpeed:
     """A speed for each kind and precision among `rows`, and the errors of them all."""
     groups = list(dict.fromkeys((row.load.kind, row.precision) for row in rows))
     speeds = tuple(fit_speed([row for row in rows if (row.load.kind, row.precision) == group]) for group in groups)
     errors = [
         abs(step_seconds(speeds, row.load, row.batch, row.precision, fused=row.fused) / row.seconds - 1) for row in rows
     ]
-    return Fit(speeds, statistics.median(errors), max(errors))
+    return FittedSpeed(speeds, statistics.median(errors), max(errors))
 
 
 def fit_speed(rows: Sequence[Row]) -> Speed:

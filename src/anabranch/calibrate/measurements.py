@@ -11,7 +11,7 @@ from anabranch.calibrate.collectives import Table, tables
 from anabranch.calibrate.contention import Contention
 from anabranch.calibrate.links import Places, Sample, fit_link
 from anabranch.cluster import Link, Measured
-from anabranch.cluster.collectives.measured import interpolate
+from anabranch.cluster.collectives.modes import interpolate
 from anabranch.cluster.tables import build
 from anabranch.cluster.tables import tables as nested
 from anabranch.errors import AnabranchError

@@ -7,17 +7,17 @@ from pathlib import Path
 
 from anabranch import __version__
 from anabranch.calibrate.assemble import Computing
-from anabranch.calibrate.fit import Fit
+from anabranch.calibrate.fit import FittedSpeed
 from anabranch.calibrate.measurements import Measurements
 from anabranch.cluster import Cluster, augmentation_seconds
-from anabranch.cluster.collectives.measured import interpolate
+from anabranch.cluster.collectives.modes import interpolate
 from anabranch.wording import quoted
 
 TYPICAL = 1_600_000  # bytes: the gradient of a layer of 784 by 500 units
 PICTURES, PIXELS = 60_000, 28 * 28  # of MNIST, and of each of them
 
 
-def about(fit: Fit, found: Sequence[Measurements], like: Cluster, day: date) -> str:
+def about(fit: FittedSpeed, found: Sequence[Measurements], like: Cluster, day: date) -> str:
     """Where the figures of a cluster file come from."""
     linked = any(each.inside or each.between for each in found)
     links = "" if linked else f" The links were not measured: they are those of the shipped cluster {like.name}."
@@ -26,7 +26,7 @@ def about(fit: Fit, found: Sequence[Measurements], like: Cluster, day: date) -> 
     )
 
 
-def errors(fit: Fit) -> str:
+def errors(fit: FittedSpeed) -> str:
     """How well the speeds explain the steps that were measured."""
     return (
         f"Its speeds meet the training steps that were measured with a median error of {_percent(fit.median_error)}, "

@@ -29,7 +29,7 @@ from anabranch.objectives import Precision
 from anabranch.records.progress import Silence, make_display
 from anabranch.system.files import make_writable_folder, write_text
 from anabranch.system.launch import NOTHING_KEPT, cores, find_mpirun, run_mpirun
-from anabranch.system.others import Watch, disturbance
+from anabranch.system.others import LoadWatch, disturbance
 from anabranch.system.started import own_rank, started_ranks
 from anabranch.training.device import measured_rates
 from anabranch.training.resolve import make_ready
@@ -131,7 +131,7 @@ def _alone(options: CalibrateArguments, how: Thoroughness, counts: Sequence[int]
         find_mpirun()  # refuses now, not when computing was measured
     elif not _has_mpi():
         counts = []
-    watch = Watch()
+    watch = LoadWatch()
     computed = SimulatedWorld(1).run(lambda comm: _compute(how, comm, say))[0]
     found = []
     with tempfile.TemporaryDirectory(prefix="anabranch-") as folder:
@@ -150,7 +150,7 @@ def _alone(options: CalibrateArguments, how: Thoroughness, counts: Sequence[int]
 def _as_rank(options: CalibrateArguments, how: Thoroughness, comm: Communicator) -> int:
     """Measure as one of the ranks that mpirun or srun has started."""
     say: Say = make_display().say if comm.rank == 0 else _silent
-    computed, watch, others = None, Watch(), 0.0
+    computed, watch, others = None, LoadWatch(), 0.0
     if options.findings is None:
         computed = while_others_rest(comm, [0], lambda: _compute(how, comm, say))
         others = watch.share()  # before the other ranks compute, which are no children of this one

@@ -13,17 +13,15 @@ from rich.table import Table
 from rich.text import Text
 
 from anabranch.cli.options import Arguments, SimulateArguments, as_config, parse
-from anabranch.cli.pages import write_page
-from anabranch.cli.tables import text_table
+from anabranch.cli.pages import text_table, write_page
 from anabranch.cluster import load_cluster
 from anabranch.cluster.tables import tables
 from anabranch.cluster.toml import from_tables, is_same
-from anabranch.compare.cells import tuning_cell
+from anabranch.compare.cells import check_own, shared_words, tuning_cell
 from anabranch.compare.ranking import answer
 from anabranch.compare.study import Runs, Study, compare
 from anabranch.compare.tables import Sheet, all_sheets
 from anabranch.compare.terms import Equal, Terms, contenders
-from anabranch.compare.words import check_own, shared_words
 from anabranch.compare.writing import notes, write
 from anabranch.data import TODAY, Dataset, Rules
 from anabranch.errors import CheckpointError, Interrupted, UsageError

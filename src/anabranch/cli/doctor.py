@@ -11,18 +11,17 @@ from rich.text import Text
 
 from anabranch import __version__
 from anabranch.doctor.checklist import STATES, conclusion, findings, lines, self_test_findings
-from anabranch.doctor.findings import Finding
 from anabranch.doctor.look import (
     look_around,
     look_at_compiled,
     look_at_cores,
     look_at_installation,
+    look_at_mpi,
     look_at_storage,
     look_at_torch,
 )
-from anabranch.doctor.look_mpi import look_at_mpi
 from anabranch.doctor.selftest import self_test
-from anabranch.doctor.sights import SelfTest, Sight
+from anabranch.doctor.sights import Finding, SelfTest, Sight
 from anabranch.errors import UsageError
 from anabranch.system.files import make_folder, write_json
 from anabranch.system.output import say

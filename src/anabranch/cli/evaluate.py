@@ -22,7 +22,7 @@ from anabranch.finished.selection import Part, Selection, other_part, own_part
 from anabranch.finished.trained import Trained, read_trained
 from anabranch.objectives.base import weight_dtype
 from anabranch.options.config import Config
-from anabranch.records.progress import make_display, told
+from anabranch.records.progress import make_display, with_progress
 from anabranch.seeding import generator
 from anabranch.system.files import make_folder, write_json, write_text
 from anabranch.training.trial import shape_taken
@@ -157,7 +157,9 @@ def _predict(trained: Trained, selection: Selection, path: Path, say: Callable[[
 
 def _batches(trained: Trained, selection: Selection, say: Callable[[str], None]) -> Iterator[Batch]:
     chunks = -(-len(selection.examples) // CHUNK)
-    return told(selection.examples.chunks(CHUNK, _dtype(trained)), chunks, f"chunks of {CHUNK:,} examples", say)
+    return with_progress(
+        selection.examples.chunks(CHUNK, _dtype(trained)), chunks, f"chunks of {CHUNK:,} examples", say
+    )
 
 
 def _dtype(trained: Trained) -> torch.dtype:

@@ -1,11 +1,16 @@
-"""The page with which a command ends."""
+"""What a command ends with: tables in the terminal, and a page."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Container, Iterable
 from pathlib import Path
+from typing import Any
+
+from rich.box import SIMPLE_HEAD
+from rich.table import Table
+from rich.text import Text
 
 from anabranch.errors import AnabranchError
 from anabranch.report.wanted import wanted
-from anabranch.wording import quoted
+from anabranch.wording import quoted, visible
 
 
 def write_page(folder: Path, say: Callable[[str], None]) -> None:
@@ -25,3 +30,16 @@ def write_page(folder: Path, say: Callable[[str], None]) -> None:
         say(f"  no {PAGE}: unforeseen {type(error).__name__}; see it with  anabranch report {quoted(folder)}")
     else:
         say(f"  {PAGE} (open it in a browser)")
+
+
+def text_table(heads: Iterable[str], rows: Iterable[Iterable[str]], left: Container[str], **look: Any) -> Table:
+    """A table whose cells are shown as they are: texts under the heads that are `left`, figures under the others.
+
+    `look` is as of `rich.table.Table`.
+    """
+    table = Table(box=SIMPLE_HEAD, **look)
+    for head in heads:
+        table.add_column(head, justify="left" if head in left else "right")
+    for row in rows:
+        table.add_row(*(Text(visible(cell)) for cell in row))
+    return table

@@ -12,16 +12,14 @@ import tyro
 from rich.console import Console
 from rich.table import Table
 
-from anabranch.cli.pages import write_page
-from anabranch.cli.tables import text_table
+from anabranch.cli.pages import text_table, write_page
 from anabranch.errors import AnabranchError, Interrupted, UsageError, unknown_name
 from anabranch.experiments.catalogue import PAPERS
 from anabranch.experiments.cell import Cell, Outcome, finished
 from anabranch.experiments.course import Course
 from anabranch.experiments.decisions import World, why_unmeasured, with_dtype
-from anabranch.experiments.findings import TEXTS, Comparison, Findings
+from anabranch.experiments.findings import TEXTS, Comparison, Findings, Known
 from anabranch.experiments.paper import AS_EVER, Paper, Scope
-from anabranch.experiments.partial import Known
 from anabranch.experiments.results import has_whole_results, left_out, write_results
 from anabranch.experiments.runner import Runner
 from anabranch.options.config import Arithmetic

@@ -14,12 +14,11 @@ from torch import Tensor
 from anabranch.cli.finished import alone, checked_out, use_threads
 from anabranch.data import Examples
 from anabranch.errors import AnabranchError, UsageError
-from anabranch.finished.mosaic import mosaic, png
-from anabranch.finished.sampling import LEARNING_STEPS, Course, learn_label_weights, sample
+from anabranch.finished.sampling import LEARNING_STEPS, Course, learn_label_weights, mosaic, png, sample
 from anabranch.finished.selection import Selection, own_part
 from anabranch.finished.trained import Trained, read_trained
 from anabranch.models import DBN
-from anabranch.records.progress import Display, make_display, told
+from anabranch.records.progress import Display, make_display, with_progress
 from anabranch.seeding import generator
 from anabranch.system.files import make_folder, write_bytes
 from anabranch.system.tensorfile import tensor_bytes
@@ -194,7 +193,7 @@ def _some(examples: Examples, label: int, chance: torch.Generator, dbn: DBN) -> 
 
 def _course(what: str, display: Display) -> Course:
     def course(steps: range) -> Iterable[int]:
-        return told(steps, len(steps), what, display.say)
+        return with_progress(steps, len(steps), what, display.say)
 
     return course
 

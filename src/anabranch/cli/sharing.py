@@ -11,7 +11,7 @@ from anabranch.errors import UsageError, flag
 from anabranch.options.config import Config
 from anabranch.records.progress import Silence, make_display
 from anabranch.simulate.automatic import as_options, choice, decided
-from anabranch.simulate.sharing import told
+from anabranch.simulate.sharing import describe_choice
 from anabranch.system.launch import cores
 from anabranch.system.started import own_rank, started_ranks, torch_ranks
 from anabranch.wording import COLUMNS, counted, wrapped
@@ -41,7 +41,7 @@ def shared_out(config: Config, cluster: str | None) -> Config:
     prices = where.name if cluster else f"the example {EXAMPLE} (--cluster names another)"
     display = make_display() if own_rank() == 0 else Silence()
     display.say(f"{counted(processes, 'rank')} to employ, by the prices of {prices}")
-    for line in wrapped(told(found), COLUMNS):
+    for line in wrapped(describe_choice(found), COLUMNS):
         display.say(line)
     return decided(config, found)
 
@@ -76,7 +76,7 @@ def simulated(
     asked = config.changed(workers=counts[0])
     found = choice(asked, counts[0], cluster, per_node, None)
     display = make_display()
-    for line in wrapped(told(found), COLUMNS):
+    for line in wrapped(describe_choice(found), COLUMNS):
         display.say(line)
     done = decided(asked, found)
     return done, [done.parallel.workers]

@@ -25,7 +25,7 @@ from anabranch.simulate.outline import outline, parse_memory
 from anabranch.simulate.pictures import draw_parts, draw_timeline
 from anabranch.simulate.replica import Sharing, StepTime, step_time
 from anabranch.simulate.shares import rank_row, table, way_row
-from anabranch.simulate.sharing import Choice, Job, Way, choose, told
+from anabranch.simulate.sharing import Choice, Job, Way, choose, describe_choice
 from anabranch.simulate.sweep import parse_counts
 from anabranch.simulate.trace import write_trace
 from anabranch.split.plan import Cut, plan
@@ -91,7 +91,7 @@ def main(arguments: Sequence[str]) -> int:
     found = [_step(options, job, ranks) for ranks in counts]
     choice, console = choose(job), Console()
     console.print(table([rank_row(each, found[0]) for each in found]))
-    best = f"{counted(job.processes, 'rank')} and {job.batch:,} examples an update are best employed as {told(choice)}"
+    best = f"{counted(job.processes, 'rank')} and {job.batch:,} examples an update are best employed as {describe_choice(choice)}"
     for line in wrapped(best, COLUMNS):
         say(console, line)
     if options.out is not None:
@@ -151,7 +151,7 @@ def _write(folder: Path, options: SplitArguments, job: Job, found: Sequence[Step
         "batch": job.batch,
         "processes": job.processes,
         "best": way_row(choice.best),
-        "why": told(choice),
+        "why": describe_choice(choice),
         "ways": [way_row(cost) for cost in choice.costs],
         "ranks": [rank_row(each, found[0]) for each in found],
         "drawn": str(Way(1, shown.sharing)),

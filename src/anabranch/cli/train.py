@@ -32,8 +32,7 @@ from anabranch.training.device import tell_moved
 from anabranch.training.divided import named
 from anabranch.training.drive import drive, set_up
 from anabranch.training.resolve import resolve
-from anabranch.training.run import ResolvedRun
-from anabranch.training.survivors import living
+from anabranch.training.run import ResolvedRun, living
 from anabranch.training.world import join, with_world
 from anabranch.wording import quoted
 

@@ -9,8 +9,7 @@ from anabranch.data.dataset import Dataset
 from anabranch.data.division import Division, watched
 from anabranch.data.examples import Examples, in_memory
 from anabranch.data.formats.catalogue import FORMATS
-from anabranch.data.note import Note
-from anabranch.data.preparation import Preparation
+from anabranch.data.preparation import Note, Preparation
 from anabranch.data.program.given import Source, as_dataset
 from anabranch.data.program.torch_dataset import from_torch
 from anabranch.data.scaling import Scale, Scaling, fit

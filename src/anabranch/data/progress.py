@@ -10,7 +10,7 @@ T = TypeVar("T")
 _PATIENCE = 2.0  # seconds before anything is shown
 
 
-def told(items: Iterable[T], total: int, what: str) -> Iterator[T]:
+def with_progress(items: Iterable[T], total: int, what: str) -> Iterator[T]:
     """Pass on `items`, of which there are `total`; where that takes more than two seconds, a bar says how far it is."""
     from tqdm import tqdm  # here: it is rarely wanted, and takes its time to import
 

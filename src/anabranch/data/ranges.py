@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from anabranch.data.examples import CHUNK_ROWS, Examples
-from anabranch.data.progress import told
+from anabranch.data.progress import with_progress
 
 Kind = Literal["given", "table", "pictures"]
 """What examples are: as a program gives them, rows of a table whose columns have ranges of their own, or pictures."""
@@ -94,7 +94,7 @@ def stored(train: Examples) -> Iterator[Tensor]:
         DataError: mapped features hold a NaN or an infinite value.
     """
     if train.mapped:
-        chunks = told(train.chunks(dtype=torch.float64), -(-len(train) // CHUNK_ROWS), "looking at the values")
+        chunks = with_progress(train.chunks(dtype=torch.float64), -(-len(train) // CHUNK_ROWS), "looking at the values")
         yield from (batch.x for batch in chunks)
         return
     for start in range(0, len(train), CHUNK_ROWS):

@@ -16,8 +16,7 @@ from anabranch.data.dataset import Dataset
 from anabranch.data.division import Division, assemble, divide
 from anabranch.data.formats.arrays.stored import NO_MEMORY
 from anabranch.data.formats.catalogue import FORMATS, content_of
-from anabranch.data.formats.content import Content, Header, Learnt
-from anabranch.data.formats.earlier import read_earlier
+from anabranch.data.formats.content import Content, Header, Learnt, read_earlier
 from anabranch.data.formats.pictures.idx import read_idx_folder
 from anabranch.data.former import ENDINGS, read_formerly
 from anabranch.data.mnist import mnist_folder

@@ -13,8 +13,7 @@ from torch.distributed import ProcessGroup, ReduceOp, Work
 from anabranch.comm.checks import describe
 from anabranch.comm.mpi import MpiCommunicator
 from anabranch.comm.mpi.library import MPI
-from anabranch.distributed.collectives import Collectives
-from anabranch.distributed.memory import check, flat, put
+from anabranch.distributed.collectives import Collectives, check, flat, put
 from anabranch.distributed.messages import Anybody, MessageWork
 from anabranch.distributed.ordered import Ordered
 from anabranch.distributed.profiling import leave_alone

@@ -16,8 +16,7 @@ from anabranch.doctor.checks_machine import (
 )
 from anabranch.doctor.checks_mpi import check_launcher, check_library, check_self_test, check_survival, check_wheel
 from anabranch.doctor.checks_place import check_data, check_disk, check_root, check_shared_memory, check_slurm
-from anabranch.doctor.findings import Finding
-from anabranch.doctor.sights import SelfTest, Sight
+from anabranch.doctor.sights import Finding, SelfTest, Sight
 
 COLUMNS = 80
 STATES, NAMES = 9, 15  # widths of the first two columns

@@ -1,7 +1,17 @@
 """Checks of what this process computes with: Python, packages, torch, compiled passes, cores."""
 
-from anabranch.doctor.findings import Finding, note, ok, problem
-from anabranch.doctor.sights import Compiled, Cores, Installation, SelfTest, Surroundings, Torch
+from anabranch.doctor.sights import (
+    Compiled,
+    Cores,
+    Finding,
+    Installation,
+    SelfTest,
+    Surroundings,
+    Torch,
+    note,
+    ok,
+    problem,
+)
 
 OLDEST = (3, 11)
 NEEDED = ("torch", "numpy", "numba", "scipy", "scikit-learn", "safetensors", "mpi4py")

@@ -3,8 +3,18 @@
 import re
 from pathlib import Path
 
-from anabranch.doctor.findings import Finding, note, ok, problem
-from anabranch.doctor.sights import Installation, Library, Mpi, Mpirun, SelfTest, Surroundings
+from anabranch.doctor.sights import (
+    Finding,
+    Installation,
+    Library,
+    Mpi,
+    Mpirun,
+    SelfTest,
+    Surroundings,
+    note,
+    ok,
+    problem,
+)
 
 GET = "Load your cluster's MPI module, or install one:  pip install 'anabranch[mpi]'"
 BY_HAND = "In your own commands, "

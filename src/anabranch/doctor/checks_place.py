@@ -1,7 +1,6 @@
 """Checks of where this process runs: the user, shared memory, Slurm, data, disk."""
 
-from anabranch.doctor.findings import Finding, note, ok, problem
-from anabranch.doctor.sights import Storage, Surroundings
+from anabranch.doctor.sights import Finding, Storage, Surroundings, note, ok, problem
 
 MIB = 1 << 20
 LITTLE_SHARED, TOO_LITTLE_SHARED = 256 * MIB, 32 * MIB

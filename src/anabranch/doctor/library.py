@@ -5,7 +5,7 @@
 
 import json
 
-from anabranch.system.loaded import mpi_library
+from anabranch.system.started import mpi_library
 
 
 def main() -> None:

@@ -1,6 +1,8 @@
-"""Gathers the sights of this machine, apart from MPI's. What fails is a sight, too."""
+"""Gathers the sights of this machine and of its MPI. What fails is a sight, too."""
 
+import json
 import os
+import re
 import shutil
 import sys
 import warnings
@@ -9,14 +11,23 @@ from pathlib import Path
 
 from anabranch.doctor.bounded import run_bounded
 from anabranch.doctor.checks_machine import NEEDED, OPTIONAL
-from anabranch.doctor.sights import Compiled, Cores, Installation, Storage, Surroundings, Torch
-from anabranch.system.launch import cores
+from anabranch.doctor.sights import Compiled, Cores, Installation, Library, Mpi, Mpirun, Storage, Surroundings, Torch
+from anabranch.errors import UsageError
+from anabranch.system.launch import cores, find_mpirun
 
 SRUN_SECONDS = 5.0
 TRIES = 5  # at the matrix products' speed, each of some hundredths of a second: another process may come between
 CGROUPS = Path("/sys/fs/cgroup")
 BUS = Path("/sys/bus/pci/devices")
 NVIDIA, DISPLAY = "0x10de", "0x03"  # vendor, and the beginning of the class of what draws, or could
+
+SECONDS = 10.0  # for a program to say its version
+AS_ROOT = {f"{tool}_ALLOW_RUN_AS_ROOT{end}": "1" for tool in ("PRTE", "OMPI") for end in ("", "_CONFIRM")}
+VERSIONS = {  # of what the launchers print
+    "Open MPI": r"\(Open MPI\) (\d[\w.]*)",
+    "Intel MPI": r"Intel\(R\) MPI Library.*Version (\d[\w.]*)",
+    "MPICH": r"HYDRA build details:\s+Version:\s+(\d[\w.]*)",
+}
 
 
 def look_at_installation() -> Installation:
@@ -155,3 +166,41 @@ def _read(path: Path) -> str:
 
 def _reason(error: Exception) -> str:
     return (str(error).strip().splitlines() or [type(error).__name__])[0]
+
+
+def look_at_mpi() -> Mpi:
+    """All of it."""
+    try:
+        launcher = _mpirun(find_mpirun())
+    except UsageError:
+        launcher = None
+    path = shutil.which("mpirun")
+    if launcher is not None and path == launcher.path:
+        typed: Mpirun | None = launcher
+    else:
+        typed = None if path is None else _mpirun(path)
+    return Mpi(_library(), launcher, typed)
+
+
+def kind(said: str) -> tuple[str, str]:
+    """Vendor and version that a launcher's --version names; both empty where it is none that is known."""
+    found = ((vendor, re.search(pattern, said)) for vendor, pattern in VERSIONS.items())
+    return next(((vendor, match.group(1)) for vendor, match in found if match), ("", ""))
+
+
+def _mpirun(path: str) -> Mpirun:
+    ended = run_bounded([path, "--version"], SECONDS, os.environ | AS_ROOT)
+    if ended.code is None:
+        return Mpirun(path, error=f"does not say its version within {SECONDS:.0f} s")
+    if ended.code:
+        return Mpirun(path, error=f"fails ({ended.reason})")
+    return Mpirun(path, *kind(ended.output))
+
+
+def _library() -> Library:
+    ended = run_bounded([sys.executable, "-m", "anabranch.doctor.library"], SECONDS)
+    if ended.code is None:
+        return Library(error=f"it does not load within {SECONDS:.0f} s")
+    if ended.code:  # the last line of a traceback says what happened
+        return Library(error=(ended.complaints.strip().splitlines() or [f"exit code {ended.code}"])[-1][:200])
+    return Library(**json.loads(ended.output))

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from anabranch.doctor.bounded import Ended, run_bounded
-from anabranch.doctor.look_mpi import AS_ROOT
+from anabranch.doctor.look import AS_ROOT
 from anabranch.doctor.sights import Mpi, Mpirun, SelfTest
 from anabranch.system.launch import mpirun_command
 

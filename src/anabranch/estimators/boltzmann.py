@@ -12,7 +12,7 @@ from anabranch.comm.simulated import SimulatedWorld
 from anabranch.data.transfer import moved
 from anabranch.errors import DivergedError
 from anabranch.estimators.notes import Notes
-from anabranch.estimators.threads import suited_threads
+from anabranch.estimators.parameters import suited_threads
 from anabranch.models import RBM
 from anabranch.objectives import Objective
 from anabranch.objectives.layerwise import contrastive_divergence

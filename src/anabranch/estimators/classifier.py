@@ -32,14 +32,13 @@ from anabranch.estimators.parameters import (
     real,
     real_or_none,
     strategy_name,
+    suited_threads,
     whole,
     with_rule,
 )
 from anabranch.estimators.persistence import Kept
-from anabranch.estimators.rows import Labelled, Matrix, as_tensor, rows_of, tell_range
+from anabranch.estimators.rows import Labelled, Matrix, as_tensor, fill, rows_of, tell_range, weights_of
 from anabranch.estimators.targets import all_classes, as_numbers, checked_targets, classes_in
-from anabranch.estimators.threads import suited_threads
-from anabranch.estimators.weights import fill, weights_of
 from anabranch.evaluation.guessing import AgainstGuessing, loss_of_guessing
 from anabranch.kernels import Array
 from anabranch.objectives import Outputs

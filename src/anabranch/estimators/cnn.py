@@ -8,8 +8,7 @@ from torch import Tensor, nn
 
 from anabranch.comm.base import Communicator
 from anabranch.data import Examples
-from anabranch.data.augmentation.rows import Augmented
-from anabranch.data.augmentation.shape import check_in_sight
+from anabranch.data.augmentation.rows import Augmented, check_in_sight
 from anabranch.errors import UsageError
 from anabranch.estimators.classifier import Auto, NetworkClassifier
 from anabranch.estimators.namesakes import training_options, units

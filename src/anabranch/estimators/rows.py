@@ -1,23 +1,27 @@
-"""Arrays and sparse matrices, as scikit-learn's checks leave them, as rows that a shard can be cut from."""
+"""Rows and weights as scikit-learn has them, and as training does."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
 import torch
 from scipy.sparse import issparse
-from torch import Tensor
+from torch import Tensor, nn
 
 from anabranch.data import Examples
 from anabranch.data.magnitude import tell_large_inputs
 from anabranch.kernels import Array
+from anabranch.models.convolutional.modules import LocallyConnected
 from anabranch.types import Batch
 
 Matrix = Any
 """[n, features]: an array, a list of lists, a data frame, or a sparse matrix."""
 
 CHUNK = 4096  # rows of one pass through a network
+
+Weights = tuple[list[Array], list[Array]]
+"""Of each layer that has some: the weights, [units below, units above] of a fully connected one; and the biases."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -72,3 +76,33 @@ def as_tensor(array: Array) -> Tensor:
 
 def _dense(rows: Any, dtype: torch.dtype) -> Tensor:
     return torch.from_numpy(rows.toarray()).to(dtype)
+
+
+def weights_of(network: nn.Module) -> Weights:
+    """Those of `network`."""
+    layers = _weighted(network)
+    return (
+        [
+            _turned(layer, layer.weight.detach()).clone(memory_format=torch.contiguous_format).numpy()
+            for layer in layers
+        ],
+        [layer.bias.detach().clone().numpy() for layer in layers],
+    )
+
+
+@torch.no_grad()
+def fill(network: nn.Module, coefs: Sequence[Array], intercepts: Sequence[Array]) -> None:
+    """Give `network` the weights `coefs` and biases `intercepts`."""
+    for layer, weights, biases in zip(_weighted(network), coefs, intercepts, strict=True):
+        layer.weight.copy_(_turned(layer, as_tensor(weights)))
+        layer.bias.copy_(as_tensor(biases))
+
+
+def _weighted(network: nn.Module) -> list[Any]:
+    """The layers that have a weight and a bias."""
+    return [layer for layer in network.modules() if isinstance(layer, nn.Linear | nn.Conv2d | LocallyConnected)]
+
+
+def _turned(layer: nn.Module, weights: Tensor) -> Tensor:
+    """For torch has those of a fully connected layer as [units above, units below]."""
+    return weights.t() if isinstance(layer, nn.Linear) else weights

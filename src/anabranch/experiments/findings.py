@@ -1,13 +1,15 @@
 """What an experiment ends in: tables of the paper's figures beside ours, and curves; as data, and as Markdown."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from statistics import mean, stdev
-from typing import Any
+from typing import Any, TypeVar
 
 from anabranch.wording import markdown_table
 
 TEXTS = ("", "series", "how")  # heads of columns that hold no figures
+
+T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -145,3 +147,25 @@ def markdown(table: Comparison) -> str:
 def averages(groups: Sequence[Sequence[float]]) -> tuple[tuple[float, ...], tuple[float, ...]]:
     """Means, and standard deviations (0 of a single one), of groups of repetitions."""
     return tuple(map(mean, groups)), tuple(stdev(group) if len(group) > 1 else 0.0 for group in groups)
+
+
+class NotYet(KeyError):
+    """A run is not finished, or a table is not whole."""
+
+
+class Known(dict[str, T]):
+    """By name, what there is so far; the lack of anything else is no mistake."""
+
+    def __missing__(self, name: str) -> T:
+        raise NotYet(name)
+
+
+def whole(*parts: Callable[[], Sequence[T]]) -> list[T]:
+    """All that the `parts` make, but for those that look for what is `NotYet` there."""
+    found: list[T] = []
+    for part in parts:
+        try:
+            found += part()
+        except NotYet:
+            continue
+    return found

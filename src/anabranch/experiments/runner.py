@@ -12,7 +12,7 @@ from anabranch.experiments.cell import Cell, Outcome, conclude, finished, is_hel
 from anabranch.experiments.course import Course
 from anabranch.experiments.processes import CellProcess
 from anabranch.system.files import make_folder
-from anabranch.system.others import Watch
+from anabranch.system.others import LoadWatch
 from anabranch.system.signals import StopFlag
 
 PATIENCE_SECONDS = 120.0  # for a cell that was asked to stop, which ends at the end of an epoch
@@ -96,7 +96,7 @@ class Runner:
 
     def _one(self, cell: Cell) -> Outcome:
         self._wait_for_another(cell)
-        began, watch = time.monotonic(), Watch()
+        began, watch = time.monotonic(), LoadWatch()
         with self._lock:
             if self._stopped:
                 raise Interrupted(signal.SIGINT, f"{cell.name} was not begun")

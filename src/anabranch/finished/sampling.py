@@ -15,6 +15,8 @@ Deviation: Hinton et al. learn all weights of the top RBM together, by CD-1. Wit
 U nothing: the reconstruction of a pattern has the pattern's class, whatever U is.
 """
 
+import io
+import math
 from collections.abc import Callable, Iterable, Sequence
 
 import torch
@@ -31,6 +33,10 @@ LEARNING_STEPS = 1000
 CHAINS = 50  # of each class
 RATE = 1.0  # at the start; it falls linearly to 0
 REFRESH = 10  # steps for which E[h | v, y] is taken to stay as it is
+
+GAP = 1  # pixels between tiles, before they are enlarged
+GREY = 0.5  # of the gaps
+SIDE = 900  # pixels that the longer side of a mosaic should have
 
 
 @torch.no_grad()
@@ -97,3 +103,32 @@ def sample(
         h = rbm.sample_hidden(v, generator, shift)
         v = rbm.sample_visible(h, generator) if step + 1 < steps else rbm.visible_mean(h)
     return dbn.down_from(v, layer - 1)
+
+
+def mosaic(tiles: Tensor, columns: int) -> Tensor:
+    """`tiles` [n, height, width] with values in [0, 1], row by row, with gaps between: [rows · …, columns · …].
+
+    Those in colour have a last dimension of red, green and blue, and so has the whole.
+    """
+    n, height, width, *colours = tiles.shape
+    rows = math.ceil(n / columns)
+    size = rows * (height + GAP) - GAP, columns * (width + GAP) - GAP, *colours
+    whole = torch.full(size, GREY, dtype=tiles.dtype)
+    for number, tile in enumerate(tiles):
+        top, left = number // columns * (height + GAP), number % columns * (width + GAP)
+        whole[top : top + height, left : left + width] = tile
+    return whole
+
+
+def png(picture: Tensor) -> bytes:
+    """A `picture` of values in [0, 1] (0 is black) as a PNG: [height, width], or [height, width, 3] in colour.
+
+    Small ones are enlarged.
+    """
+    from matplotlib import image  # imported where something is drawn, and only there
+
+    zoom = max(1, SIDE // max(picture.shape[:2]))
+    pixels = picture.clamp(0, 1).repeat_interleave(zoom, 0).repeat_interleave(zoom, 1)
+    content = io.BytesIO()
+    image.imsave(content, pixels.numpy(), format="png", cmap="gray", vmin=0, vmax=1)
+    return content.getvalue()

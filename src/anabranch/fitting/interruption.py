@@ -34,7 +34,7 @@ class _Last:
     """What a result drops after all else: others may be called back as its network goes, as torch's compiler is."""
 
 
-class Asked:
+class InterruptedFlag:
     """The attribute `interrupted` of a result, which notes whether anybody asks for it."""
 
     _unheard: _LetGo | None = None  # of the last result: a program has one Ctrl-C
@@ -42,19 +42,19 @@ class Asked:
     def __get__(self, result: object, _type: object = None) -> bool:
         if result is None:
             return False  # the default of a dataclass's field
-        Asked._unheard = None
+        InterruptedFlag._unheard = None
         return bool(vars(result)["interrupted"])
 
     def __set__(self, result: object, value: bool) -> None:
         vars(result)["interrupted"] = value
         if value and not hasattr(sys, "ps1"):
             last = vars(result)["dropped last"] = _Last()  # no name that an attribute may have
-            Asked._unheard = _LetGo(last, interrupt_main)  # type: ignore[arg-type]
+            InterruptedFlag._unheard = _LetGo(last, interrupt_main)  # type: ignore[arg-type]
 
     @staticmethod
     def insist() -> None:
         """End the program by its Ctrl-C, if nobody has asked for it."""
-        unheard, Asked._unheard = Asked._unheard, None
+        unheard, InterruptedFlag._unheard = InterruptedFlag._unheard, None
         if unheard and unheard():  # what was dropped has ended the program
             raise KeyboardInterrupt
 
@@ -81,7 +81,7 @@ class UntilInterrupted:
 
 
 @contextmanager
-def heeding_ctrl_c() -> Iterator[StopFlag]:
+def catching_ctrl_c() -> Iterator[StopFlag]:
     """While it lasts a first Ctrl-C raises the flag alone. A program with a handler of its own keeps that."""
     flag = StopFlag()
     main = threading.current_thread() is threading.main_thread()

@@ -12,8 +12,8 @@ from anabranch.data.formats.content import Header
 from anabranch.data.program.loader import batch_size_of
 from anabranch.errors import DataError, Interrupted, UsageError
 from anabranch.evaluation.measures import Metric
-from anabranch.fitting.given import Given, as_cluster, as_config
-from anabranch.fitting.interruption import Asked
+from anabranch.fitting.inputs import FitInputs, as_cluster, as_config
+from anabranch.fitting.interruption import InterruptedFlag
 from anabranch.fitting.result import Epoch, Fit, History
 from anabranch.fitting.session import fitted
 from anabranch.fitting.strategy import StrategyLike, named_strategy
@@ -160,10 +160,10 @@ def fit(
         Interrupted: a signal came, and a checkpoint was written to `out`.
     """
     options = {name: value for name, value in locals().items() if name in GROUP_OF}  # which are those of `train`
-    Asked.insist()
+    InterruptedFlag.insist()
     options["batch_size"] = batch_size_of(data) if batch_size is None else batch_size
     options["out"] = None if out is None else str(out)
-    given = Given(model, data, test, loss, cache, steps_per_epoch, metrics=metrics or {})
+    given = FitInputs(model, data, test, loss, cache, steps_per_epoch, metrics=metrics or {})
     with _speaking_python(), named_strategy(strategy, {name: options[name] for name in _OF_RULES}) as chosen:
         config = as_config(given, options | chosen)
         return fitted(config, given, as_cluster(cluster), History(on_epoch), resume=resume, progress=progress)

@@ -20,8 +20,8 @@ from anabranch.comm.staging import reaching
 from anabranch.comm.tensors import share_tensors, share_text
 from anabranch.errors import AnabranchError, Interrupted, UsageError
 from anabranch.fitting.folder import as_decided, run_folder
-from anabranch.fitting.given import Given, resolved
-from anabranch.fitting.interruption import heeding_ctrl_c, until_interrupted
+from anabranch.fitting.inputs import FitInputs, resolved
+from anabranch.fitting.interruption import catching_ctrl_c, until_interrupted
 from anabranch.fitting.loop import mpi
 from anabranch.fitting.module import name_of, trained_model
 from anabranch.fitting.result import Fit, History, fit_of
@@ -39,7 +39,7 @@ from anabranch.training.world import agreed, join, with_world
 
 
 def fitted(
-    config: Config, given: Given, cluster: Cluster | None, history: History, *, resume: bool, progress: bool
+    config: Config, given: FitInputs, cluster: Cluster | None, history: History, *, resume: bool, progress: bool
 ) -> Fit:
     """Train what was `given`; on ranks that are processes every one calls it, and all get the same.
 
@@ -85,7 +85,7 @@ def _trained(
     display: Display,
     comm: Communicator | None,
     stage: Stage | None,
-    given: Given,
+    given: FitInputs,
     history: History,
 ) -> Fit:
     ended: list[tuple[nn.Module, Any, Any]] = []
@@ -104,7 +104,7 @@ def _trained(
         with ending_all(comm, processes(run.config.parallel.world)):
             drive(run, folder, display, comm)
         return fit_of(*ended[0])
-    with nullcontext() if folder else heeding_ctrl_c() as stop:
+    with nullcontext() if folder else catching_ctrl_c() as stop:
         run = until_interrupted(run, stop) if stop else run
         if stage is None:
             summary, virtual = drive(run, folder, display), None

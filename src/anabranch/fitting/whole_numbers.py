@@ -7,8 +7,7 @@ import torch
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
-from anabranch.data.lazy.asked import Unread
-from anabranch.data.lazy.columns import Columns
+from anabranch.data.lazy.asked import Columns, Unread
 from anabranch.data.magnitude import LEARNABLE
 from anabranch.data.tensors import Array
 from anabranch.notices import notice

@@ -8,9 +8,8 @@ pass.
 from anabranch.kernels.autoencoder import corrupt, visible_delta
 from anabranch.kernels.feedforward import activate, delta, softmax_delta
 from anabranch.kernels.gather import gather_scaled
-from anabranch.kernels.memory import Array, Memory
-from anabranch.kernels.noise import Noise, threshold_states
-from anabranch.kernels.numbered import numbered_states
+from anabranch.kernels.kernel import Array, Memory
+from anabranch.kernels.noise import Noise, numbered_states, threshold_states
 from anabranch.kernels.pictures import OFF, pool, unpool, windows
 from anabranch.kernels.units import hidden_mean, mean_difference, reconstruct, sample_hidden, visible_mean
 from anabranch.kernels.update import momentum_step, momentum_step_after

@@ -5,8 +5,7 @@ from typing import Any
 
 import numpy as np
 
-from anabranch.kernels.kernel import compiled, inside
-from anabranch.kernels.memory import Array
+from anabranch.kernels.kernel import Array, compiled, inside
 from anabranch.kernels.noise import quarter, sfc64
 from anabranch.kernels.scalar import load, sigmoid, store
 

@@ -9,8 +9,7 @@ import math
 
 import numpy as np
 
-from anabranch.kernels.kernel import compiled
-from anabranch.kernels.memory import Array
+from anabranch.kernels.kernel import Array, compiled
 from anabranch.kernels.noise import quarter, sfc64
 from anabranch.kernels.scalar import load, sigmoid, store
 

@@ -7,12 +7,34 @@ from collections.abc import Callable
 from functools import cached_property, update_wrapper
 from typing import Any, Generic, ParamSpec, TypeVar
 
+import numpy as np
+import torch
+from torch import Tensor
+
+Array = np.ndarray[Any, Any]
+
 Given = ParamSpec("Given")
 Found = TypeVar("Found")
 Function = TypeVar("Function", bound=Callable[..., Any])
 
 INSIDE: list[Callable[..., Any]] = []
 """Functions that kernels may call; each is compiled into its callers."""
+
+
+class Memory:
+    """The memory of a tensor on the CPU.
+
+    Attributes:
+        tensor: for matrix products.
+        array: for kernels; that of bfloat16 is uint16, for NumPy has no such type.
+    """
+
+    __slots__ = ("array", "tensor")
+
+    def __init__(self, tensor: Tensor) -> None:
+        self.tensor = tensor
+        seen = tensor.detach()
+        self.array: Array = (seen.view(torch.uint16) if seen.dtype == torch.bfloat16 else seen).numpy()
 
 
 class Kernel(Generic[Given, Found]):

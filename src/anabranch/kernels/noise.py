@@ -3,6 +3,11 @@
 SFC64, the small fast chaotic generator of Chris Doty-Humphrey's PractRand (64-bit words, period at least 2^64), with
 NumPy's seeding: the words are those of `numpy.random.SFC64(seed)`. Sixteen bits decide a unit's state, so that its
 probability is rounded to a multiple of 2^-16.
+
+Noise that belongs to an example by its number: the same whoever draws it, in whatever order, on whichever rank.
+
+SplitMix64 (Steele, Lea & Flood 2014, in the form of Vigna's public-domain code): its output number n is a mixture of
+seed + n · γ and of nothing before it.
 """
 
 from typing import Any
@@ -11,12 +16,13 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from anabranch.kernels.kernel import compiled, inside
-from anabranch.kernels.memory import Array
+from anabranch.kernels.kernel import Array, compiled, inside
 
 Place = tuple[int, int]
 """How many units of a layer come before those that are here, a multiple of 4, and how many after them."""
 ALL: Place = (0, 0)
+
+_GAMMA, _FIRST, _SECOND = (np.uint64(n) for n in (0x9E3779B97F4A7C15, 0xBF58476D1CE4E5B9, 0x94D049BB133111EB))
 
 
 class Noise:
@@ -112,3 +118,25 @@ def sfc64(state: Array, words: Array) -> None:
         counter += np.uint64(1)
         words[i] = word
     state[0], state[1], state[2], state[3] = a, b, c, counter
+
+
+def numbered_states(probability: Tensor, numbers: Tensor, seed: int) -> Tensor:
+    """Binary states of `probability` [rows, columns], in its dtype.
+
+    Args:
+        probability: of each unit.
+        numbers: [rows] int64, of the examples; each has noise of its own under `seed`.
+        seed: of the noise, not negative.
+    """
+    return states(probability, _words(numbers.numpy(), probability.shape[1], seed))
+
+
+def _words(numbers: Array, columns: int, seed: int) -> Array:
+    """[rows, columns] 16-bit words; a row takes whole 64-bit words."""
+    width = quarter(columns)
+    place = numbers.astype(np.uint64)[:, None] * np.uint64(width) + np.arange(1, width + 1, dtype=np.uint64)
+    z: Array = place * _GAMMA + np.uint64(seed)
+    z = (z ^ (z >> np.uint64(30))) * _FIRST
+    z = (z ^ (z >> np.uint64(27))) * _SECOND
+    words: Array = (z ^ (z >> np.uint64(31))).view(np.uint16)
+    return words[:, :columns]

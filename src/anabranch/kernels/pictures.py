@@ -6,8 +6,7 @@ over them become vector instructions.
 
 import numpy as np
 
-from anabranch.kernels.kernel import compiled, inside
-from anabranch.kernels.memory import Array
+from anabranch.kernels.kernel import Array, compiled, inside
 from anabranch.kernels.scalar import load, store
 
 _ZERO = np.float32(0)

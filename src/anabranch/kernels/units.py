@@ -8,8 +8,7 @@ from typing import Any
 
 import numpy as np
 
-from anabranch.kernels.kernel import compiled
-from anabranch.kernels.memory import Array
+from anabranch.kernels.kernel import Array, compiled
 from anabranch.kernels.noise import quarter, unit_words
 from anabranch.kernels.scalar import load, sigmoid, store
 

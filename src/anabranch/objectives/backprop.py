@@ -9,12 +9,14 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 from torch.utils._pytree import tree_map_only
 
+from anabranch.comm.base import Communicator
 from anabranch.errors import UsageError
 from anabranch.models.flat import flat_parameters, trained_parameters, views
+from anabranch.models.modes import evaluating
 from anabranch.objectives.base import Objective, Precision, Ready, number
 from anabranch.objectives.factors import LinearFactors, SufficientFactors
 from anabranch.objectives.noise import ModuleNoise
-from anabranch.objectives.part import Cost, Layers, Part
+from anabranch.objectives.part import Cost, Part, Shape, Slope
 from anabranch.optim import FlatOptimizer, Shapes
 from anabranch.types import Batch
 
@@ -197,3 +199,50 @@ def _dense(gradient: Tensor | None) -> Tensor | None:
 def _whole(output: Tensor) -> Tensor:
     """One of a module's outputs as the loss is computed: in float32, whatever autocast has made of it."""
     return output.float() if output.is_floating_point() else output
+
+
+class Layers:
+    """The part that is all of an objective's own module, or of what it has of one.
+
+    Args:
+        objective: whose weights, noise and precision they are.
+        module: the layers.
+        number: as of `Part`.
+        comm: likewise.
+        shapes: likewise.
+        worked: hears that so many examples went up, or, with `back`, down again.
+    """
+
+    def __init__(
+        self,
+        objective: BackPropagation,
+        module: nn.Module,
+        number: int = 0,
+        comm: Communicator | None = None,
+        shapes: tuple[Shape, Shape] = ((), ()),
+        worked: Callable[..., None] | None = None,
+    ) -> None:
+        self.number, self.comm, self.shapes = number, comm, shapes
+        self.count = comm.size if comm else 1
+        self._objective, self._module, self._worked = objective, module, worked
+
+    def outputs(self, x: Tensor) -> Tensor:
+        """See `Part.outputs`."""
+        with evaluating(self._module), torch.no_grad():
+            found: Tensor = self._module(x)
+        self._tell(len(x), back=False)
+        return found
+
+    def gradient(self, x: Tensor, cost: Cost | None = None, y: Tensor | None = None) -> Slope:
+        """See `Part.gradient`."""
+        if not self._module.training:
+            self._module.train()
+        x = x.detach().requires_grad_(self.number > 0)
+        value, gradient = self._objective.differentiate(partial(self._module, x), cost, y)
+        self._tell(len(x), back=False)
+        self._tell(len(x), back=True)
+        return value, gradient, x.grad
+
+    def _tell(self, examples: int, *, back: bool) -> None:
+        if self._worked:
+            self._worked(examples, back=back)

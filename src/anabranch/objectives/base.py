@@ -1,12 +1,13 @@
 """What a strategy sees of a model: flat weights, and the gradient of a loss on one batch."""
 
 from collections.abc import Callable, Sequence
-from typing import Literal, Protocol, cast
+from typing import Generic, Literal, Protocol, TypeVar, cast
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from anabranch.errors import UsageError
+from anabranch.models.flat import flat_parameters
 from anabranch.objectives.factors import SufficientFactors
 from anabranch.objectives.part import Part
 from anabranch.optim import FlatOptimizer, Shapes, length_of_parts
@@ -136,3 +137,36 @@ class Objective(Protocol):
     def state(self) -> dict[str, Tensor]:
         """Tensors beside the weights that must survive from one epoch to the next; restored by writing into them."""
         return {}
+
+
+class Seeded(Protocol):
+    """A stream of chance."""
+
+    def seed(self, seed: int) -> None:
+        """Start the stream of `seed`."""
+        ...
+
+
+N = TypeVar("N", bound=Seeded)
+
+
+class FlatObjective(Objective, Generic[N]):
+    """The weights of a module, trained in place, with `noise` that goes on until the first `start_epoch`."""
+
+    def __init__(self, module: nn.Module, noise: N) -> None:
+        self._weights, self._shapes = flat_parameters(module), [p.shape for p in module.parameters()]
+        self._gradient = torch.zeros_like(self._weights)
+        self._noise = noise
+
+    @property
+    def weights(self) -> Tensor:
+        """[P], in the order of the module's parameters."""
+        return self._weights
+
+    def shapes(self) -> Shapes:
+        """Of these parameters."""
+        return self._shapes
+
+    def start_epoch(self, seed: int) -> None:
+        """Seed the noise of the coming epoch."""
+        self._noise.seed(seed)

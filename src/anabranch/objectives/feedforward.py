@@ -18,9 +18,8 @@ from torch import Tensor, nn
 from anabranch.errors import UsageError
 from anabranch.kernels import Memory, Noise, activate, delta, softmax_delta
 from anabranch.models.modes import hooked
-from anabranch.objectives.base import Precision, Ready, check_width
+from anabranch.objectives.base import FlatObjective, Precision, Ready, check_width
 from anabranch.objectives.factors import SufficientFactors
-from anabranch.objectives.flat import FlatObjective
 from anabranch.objectives.layer import Layer
 from anabranch.optim import FlatOptimizer
 from anabranch.types import Batch

@@ -13,9 +13,8 @@ from torch.nn import functional as F
 
 from anabranch.models.flat import views
 from anabranch.models.rbm import RBM
-from anabranch.objectives.base import Precision, number
+from anabranch.objectives.base import FlatObjective, Precision, number
 from anabranch.objectives.factors import SufficientFactors
-from anabranch.objectives.flat import FlatObjective
 from anabranch.objectives.noise import OwnStates, States
 from anabranch.types import Batch
 

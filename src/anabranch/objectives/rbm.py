@@ -10,9 +10,8 @@ from torch import Tensor
 
 from anabranch.kernels import Noise
 from anabranch.models.rbm import RBM
-from anabranch.objectives.base import Precision
+from anabranch.objectives.base import FlatObjective, Precision
 from anabranch.objectives.factors import SufficientFactors
-from anabranch.objectives.flat import FlatObjective
 from anabranch.objectives.layer import Layer, check_weight_cost
 from anabranch.optim import FlatOptimizer
 from anabranch.types import Batch

@@ -7,8 +7,7 @@ from anabranch.objectives import check_penalty
 from anabranch.optim import DEFAULT_RULE
 from anabranch.options.config import TERMS, Config
 from anabranch.options.declaration import Need
-from anabranch.options.draw import Draw
-from anabranch.options.phase import PhaseOptions, usual_momentum
+from anabranch.options.phase import Draw, PhaseOptions, usual_momentum
 from anabranch.options.sharing import check_data_servers, check_sharing_out
 from anabranch.options.tables import with_usual
 from anabranch.strategies import Hosting

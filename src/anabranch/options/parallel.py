@@ -38,7 +38,7 @@ def strategy_fields() -> list[tuple[str, Any, Any]]:
 
 def _field(flag: str, declared: Mapping[str, tuple[Option, Any]]) -> tuple[str, Any, Any]:
     options = {name: one for name, (one, _) in declared.items()}
-    said, types = told(options), list(dict.fromkeys(kind for _, kind in declared.values()))
+    said, types = flag_help(options), list(dict.fromkeys(kind for _, kind in declared.values()))
     if types == [bool] and not any(one.default for one in options.values()):
         return flag, Annotated[bool, tyro.conf.arg(help=said)], field(default=False)
     kind = reduce(or_, types) | None
@@ -46,7 +46,7 @@ def _field(flag: str, declared: Mapping[str, tuple[Option, Any]]) -> tuple[str, 
     return flag, Annotated[kind, tyro.conf.arg(help=said, metavar=metavar)], field(default=None)
 
 
-def told(options: Mapping[str, Option]) -> str:
+def flag_help(options: Mapping[str, Option]) -> str:
     """What `--help` says of one flag, whose declarations are given by the names of their strategies.
 
     Strategies that mean the same by it share a line: "bmuf, diloco: momentum; 0 for bmuf, 0.9 for diloco unless given."

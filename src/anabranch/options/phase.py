@@ -8,12 +8,12 @@ from math import inf
 from typing import Any, TypeVar
 
 from anabranch.data import TODAY, Rules
-from anabranch.errors import UsageError, flag
+from anabranch.errors import UsageError, flag, unknown_name
 from anabranch.fields import Usual
 from anabranch.optim import WEIGHT_DECAY, Decay, Rule, RuleName, Schedule
 from anabranch.options.config import FineTuningOptions, Kept, StopRule, TrainingOptions
 from anabranch.options.steps import (
-    Trained,
+    StepRules,
     fitting_batch,
 )
 from anabranch.strategies import Convergence, FixedEpochs, Patience, Stopping
@@ -57,7 +57,7 @@ class PhaseOptions:
         changes: dict[str, Any] = {told: getattr(self, name) for name, told in _names(table).items()}
         return replace(table, **changes)
 
-    def suited(self, trained: Trained) -> "PhaseOptions":
+    def suited(self, trained: StepRules) -> "PhaseOptions":
         """With what was left open as it suits what is `trained`."""
         momentum = trained.momentum(self.optimizer) if self.momentum is None else self.momentum
         named = not isinstance(self.learning_rate, Usual)
@@ -166,3 +166,30 @@ def usual_momentum(rule: RuleName, strategy: str) -> float:
     """
     plain = find(strategy).plain
     return _MOMENTUM if rule == "sgd" and not plain else 0.0
+
+
+@dataclass(frozen=True)
+class Draw:
+    """Binary states in place of probabilities.
+
+    Attributes:
+        reconstruction: of the visible units in the negative phase.
+        outputs: of the hidden units that the next layer learns from.
+    """
+
+    reconstruction: bool = False
+    outputs: bool = False
+
+    @classmethod
+    def parse(cls, text: str | None) -> "Draw":
+        """What the option says: names with commas between; None and an empty text: nothing.
+
+        Raises:
+            UsageError: a name is unknown.
+        """
+        known = [field.name for field in fields(cls)]
+        names = [name.strip() for name in text.split(",")] if text else []
+        for name in names:
+            if name not in known:
+                raise unknown_name(f"part of {flag('draw')}", name, known)
+        return cls(**dict.fromkeys(names, True))

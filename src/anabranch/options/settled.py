@@ -13,8 +13,8 @@ from anabranch.options.steps import (
     FEW_STEPS,
     USUAL_BATCH,
     USUAL_STEPS,
-    Machines,
-    Trained,
+    RBMStepRules,
+    StepRules,
 )
 from anabranch.strategies.catalogue import find
 from anabranch.wording import counted
@@ -44,9 +44,9 @@ def settled(
         layerwise = config.model.description.kind == "dbn"
     of = find(config.parallel.strategy), config.parallel.workers, examples
     if layerwise:
-        trained: Trained = Machines(*of, 0.0, config.training.persistent, variance)
+        trained: StepRules = RBMStepRules(*of, 0.0, config.training.persistent, variance)
     else:  # filters see small parts of a picture
-        trained = Trained(*of, 0.0 if config.model.description.of_pictures else offset)
+        trained = StepRules(*of, 0.0 if config.model.description.of_pictures else offset)
     few = layerwise and config.training.epochs * max(USUAL_STEPS, examples // USUAL_BATCH) < FEW_STEPS
     return replace(
         config,
@@ -58,7 +58,7 @@ def settled(
     )
 
 
-def _first(config: Config, trained: Trained) -> TrainingOptions:
+def _first(config: Config, trained: StepRules) -> TrainingOptions:
     """How it is trained."""
     phase = PhaseOptions.of(config.training)
     if _suits(config, phase):
@@ -67,7 +67,7 @@ def _first(config: Config, trained: Trained) -> TrainingOptions:
     return phase.settled(*of, config.run.rules).within(config.training)
 
 
-def _begun(config: Config, trained: Trained) -> ModelOptions:
+def _begun(config: Config, trained: StepRules) -> ModelOptions:
     """With the first weights of a DBN that learns in few steps."""
     if not (isinstance(config.model.initial_std, Usual) and _suits(config, PhaseOptions.of(config.training))):
         return config.model
@@ -75,7 +75,7 @@ def _begun(config: Config, trained: Trained) -> ModelOptions:
     return replace(config.model, initial_std=BOLD_STD if bold else EAGER_STD)
 
 
-def _met(config: Config, trained: Trained) -> ParallelOptions:
+def _met(config: Config, trained: StepRules) -> ParallelOptions:
     """With the options that suit the strategy, where one has all phases."""
     options = config.parallel
     if config.finetuning_strategy != options.strategy or not _suits(config, PhaseOptions.of(config.training)):
@@ -92,7 +92,7 @@ def _second(config: Config, examples: int, *, layerwise: bool, few: bool) -> Fin
         return phase.settled(strategy, workers, examples, config.run.rules).within(config.finetuning)
     if few and isinstance(phase.learning_rate, Usual):
         phase = replace(phase, learning_rate=Usual(CAUTIOUS_RATE))
-    return phase.suited(Trained(find(strategy), workers, examples)).within(config.finetuning)
+    return phase.suited(StepRules(find(strategy), workers, examples)).within(config.finetuning)
 
 
 def chosen_steps(config: Config, made: Config) -> str:

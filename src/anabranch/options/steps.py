@@ -57,7 +57,7 @@ WORTHWHILE = LEAST_ALONE * USUAL_STEPS
 
 
 @dataclass(frozen=True)
-class Trained:
+class StepRules:
     """What a phase trains, as far as it tells which steps suit: a network, by back-propagation.
 
     Attributes:
@@ -127,7 +127,7 @@ class Trained:
 
 
 @dataclass(frozen=True)
-class Machines(Trained):
+class RBMStepRules(StepRules):
     """Restricted Boltzmann machines by contrastive divergence, or the autoencoders that take their place.
 
     Attributes:

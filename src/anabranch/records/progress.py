@@ -27,7 +27,7 @@ FIRST_SECONDS = 2.0  # before the first, of work that may be short
 T = TypeVar("T")
 
 
-def told(items: Iterable[T], total: int, what: str, say: Callable[[str], None]) -> Iterator[T]:
+def with_progress(items: Iterable[T], total: int, what: str, say: Callable[[str], None]) -> Iterator[T]:
     """Pass on `items`, of which there are `total`, and say now and then how many are done and how long the rest takes.
 
     Nothing is said of what takes less than two seconds.

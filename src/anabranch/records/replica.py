@@ -22,7 +22,7 @@ _OWN = "part-{}."
 """Before the name of what other ranks than the first one of a replica keep for themselves."""
 
 
-class Part(Protocol):
+class CheckpointPart(Protocol):
     """A module whose parameters are a part of a whole one's."""
 
     pieces: Pieces
@@ -38,7 +38,7 @@ class ReplicaJournal(RunJournal):
 
     def __init__(self, replica: Communicator, room: Path | None, *args: object, **options: object) -> None:
         super().__init__(*args, **options, speaks=replica.rank == 0)  # type: ignore[arg-type]
-        self.parts: dict[str, tuple[Part, nn.Module]] = {}
+        self.parts: dict[str, tuple[CheckpointPart, nn.Module]] = {}
         self._replica, self._first = offstage(replica), args[1] == 0
         self._room = partial(mapped, folder=room)
 
@@ -102,7 +102,7 @@ class ReplicaJournal(RunJournal):
                     if name in buffers:  # else it is that of another rank with the same layer
                         buffers[name].copy_(content)
 
-    def _cut(self, part: Part, tensor: Tensor) -> Tensor:
+    def _cut(self, part: CheckpointPart, tensor: Tensor) -> Tensor:
         """This rank's part of what a whole replica keeps."""
         if tensor.shape == (part.pieces.length,):
             return part.pieces.cut(self._replica.rank, tensor)

@@ -120,7 +120,7 @@ def sentences(summary: dict[str, Any], folder: RunFolder) -> list[str]:
     lines += [line for task in summary["tasks"] for line in _figures(task)]
     lines += [line for task in summary["tasks"] for line in _traffic(task)]
     every = f" every {summary['every']} steps" if summary["every"] else ""
-    staff = crew(
+    staff = describe_ranks(
         summary["workers"],
         summary["servers"],
         summary["world"],
@@ -137,7 +137,7 @@ def sentences(summary: dict[str, Any], folder: RunFolder) -> list[str]:
     return [line for line in lines if line]
 
 
-def crew(workers: int, servers: int, world: str, threads: int, split: int = 1, data_servers: int = 0) -> str:
+def describe_ranks(workers: int, servers: int, world: str, threads: int, split: int = 1, data_servers: int = 0) -> str:
     """For example '2 workers, simulated world, 1 thread', '2 workers, 1 server, mpi world, 1 thread a process'."""
     each = " a process" if world in PROCESSES else ""
     serving = f", {counted(servers, 'server')}" if servers else ""

@@ -9,7 +9,7 @@ from typing import Any
 from jinja2 import Environment, PackageLoader, StrictUndefined
 
 from anabranch import __version__
-from anabranch.report.look import THEMES
+from anabranch.report.charts import THEMES
 from anabranch.report.page import Chart, Page, Picture, Table, Tags
 from anabranch.wording import visible
 

@@ -5,7 +5,7 @@ from pathlib import Path
 
 from anabranch.report.charts import Axis, layout, plain, shown
 from anabranch.report.images import png
-from anabranch.report.page import Chart, Figure, Section, Table, Tag, Tags
+from anabranch.report.page import Badge, Chart, Figure, Section, Table, Tags
 from anabranch.report.records import Json, Run, read_tensors
 
 PLACES = {"file": "file", "line": "line of the table", "index": "index in the data"}  # as of `data.origin`
@@ -75,7 +75,7 @@ def worst(folder: Path, mistakes: Sequence[Json], part: str) -> list[Tags | Tabl
     if images is None or not len(images):
         return [table] if place else []
     tags = [
-        Tag(
+        Badge(
             f"a {one['label']} that was taken for a {one['predicted']}",
             png(image),
             (f"{one['label']} → {one['predicted']}", _chance(one["probability"]), *_name(one)),

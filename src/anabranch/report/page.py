@@ -69,7 +69,7 @@ class Picture:
 
 
 @dataclass(frozen=True)
-class Tag:
+class Badge:
     """A small picture with a few words under it."""
 
     alt: str
@@ -83,7 +83,7 @@ class Tags:
 
     title: str
     note: str
-    tags: tuple[Tag, ...]
+    tags: tuple[Badge, ...]
     numbers: Table
 
 

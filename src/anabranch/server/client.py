@@ -10,11 +10,10 @@ from anabranch.comm.abilities import offstage
 from anabranch.comm.base import Request
 from anabranch.comm.requests import Every
 from anabranch.objectives.factors import SufficientFactors
-from anabranch.server.buffers import packed
 from anabranch.server.connection import Arriving, Connection, Hearing
-from anabranch.server.messages import Ask, Final, Kind, Tag
-from anabranch.server.traffic import Labour
-from anabranch.server.transport import Note
+from anabranch.server.messages import Final, Kind, RequestHeader, Tag, packed
+from anabranch.server.traffic import WorkerTotals
+from anabranch.server.transport import PushInfo
 
 
 class Client(Connection):
@@ -31,7 +30,7 @@ class Client(Connection):
         self._taken, self._asked = taken, True
         pieces = self._shards.pieces
         sent = [
-            self.ask(piece.owner, Ask(Kind.FETCH, number, taken=taken, stop=self._why))
+            self.ask(piece.owner, RequestHeader(Kind.FETCH, number, taken=taken, stop=self._why))
             for number, piece in enumerate(pieces)
         ]
         headers, arriving = [self._answers.room() for _ in pieces], Arriving()
@@ -40,7 +39,7 @@ class Client(Connection):
         return self._hearing(Every(sent), headers, arriving)
 
     def start_push(
-        self, x: Tensor, versions: Sequence[int], note: Note, factors: Sequence[SufficientFactors] = ()
+        self, x: Tensor, versions: Sequence[int], note: PushInfo, factors: Sequence[SufficientFactors] = ()
     ) -> Request:
         """Push `x` [P]; the first server counts for all, so the note and the buffers go with the first shard."""
         sent: list[Request] = []
@@ -48,9 +47,11 @@ class Client(Connection):
         self._encoder.price(note.worth)
         factors = self._encoder.chosen(factors, self._shards, x.element_size())
         for number, (piece, version) in enumerate(zip(self._shards.pieces, versions, strict=True)):
-            told = note if number == 0 else Note()
+            told = note if number == 0 else PushInfo()
             cuts, payload = self._encoder.content(x, piece, factors)
-            what = Ask(Kind.PUSH, number, version, told.examples, told.loss, self._taken, waiting=told.waiting)
+            what = RequestHeader(
+                Kind.PUSH, number, version, told.examples, told.loss, self._taken, waiting=told.waiting
+            )
             sent.append(self.ask(piece.owner, replace(what, cuts=len(cuts))))
             if cuts:
                 sent.append(self._comm.isend(torch.cat([cut.tensor() for cut in cuts]), piece.owner, Tag.CUTS))
@@ -66,25 +67,25 @@ class Client(Connection):
         """Tell that this worker has finished its pass of `epoch`; done when a quorum has, or all are to stop."""
         return self._news([], Kind.WAIT, epoch)
 
-    def ask(self, server: int, what: Ask) -> Request:
+    def ask(self, server: int, what: RequestHeader) -> Request:
         """Get a request under way."""
         return self._comm.isend(what.tensor(), server, Tag.REQUEST)
 
     def roster(self, workers: int) -> frozenset[int]:
         """The workers, counted from 0, that are known to be dead."""
-        self.ask(0, Ask(Kind.ROSTER, taken=self._taken)).wait()
+        self.ask(0, RequestHeader(Kind.ROSTER, taken=self._taken)).wait()
         dead = torch.zeros(workers, dtype=torch.int64)
         self._comm.recv(dead, 0, Tag.DEAD)
         return frozenset(dead.nonzero().view(-1).tolist())
 
-    def farewell(self, labour: Labour, out: Tensor, left_out: int = 0) -> tuple[Final, list[float]]:
+    def farewell(self, labour: WorkerTotals, out: Tensor, left_out: int = 0) -> tuple[Final, list[float]]:
         """Tell all servers that this worker has ended; when all have, get the final parameters into `out` [P].
 
         `left_out` are the examples of its passes that it has not used, for a quorum had ended the epochs.
         Returns why the task has ended, and the errors of its epochs.
         """
         for server in range(self._shards.owners):
-            self.ask(server, Ask(Kind.FAREWELL, examples=left_out, taken=self._taken)).wait()
+            self.ask(server, RequestHeader(Kind.FAREWELL, examples=left_out, taken=self._taken)).wait()
         self._comm.send(labour.tensor(), 0, Tag.PAYLOAD)
         if self._encoder.codec:
             offstage(self._comm).send(self._encoder.unsent, 0, Tag.UNSENT)
@@ -100,6 +101,6 @@ class Client(Connection):
 
     def _news(self, sent: list[Request], kind: Kind = Kind.NEWS, epoch: int = 0) -> Hearing:
         header = self._answers.room()
-        sent.append(self.ask(0, Ask(kind, version=epoch, taken=self._taken, stop=self._why)))
+        sent.append(self.ask(0, RequestHeader(kind, version=epoch, taken=self._taken, stop=self._why)))
         sent.append(self._comm.irecv(header, 0, Tag.NEWS))
         return self._hearing(Every(sent), [header])

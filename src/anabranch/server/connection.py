@@ -8,11 +8,10 @@ from functools import partial
 from torch import Tensor
 
 from anabranch.comm.base import Communicator, Request
-from anabranch.server.encoder import Encoder
+from anabranch.server.encoder import Encoder, Mirror
 from anabranch.server.messages import Answer, Tag
-from anabranch.server.mirror import Mirror
 from anabranch.server.partition import Partition
-from anabranch.server.transport import Heard, Note
+from anabranch.server.transport import PushInfo, TaskStatus
 
 Arriving = dict[int, tuple[Mirror, Tensor, Tensor]]
 """Compressed shards on their way, by number: what they are differences from, the message, and where it leads."""
@@ -37,7 +36,7 @@ class Connection:
         encoder: Encoder | None = None,
         answers: type[Answer] = Answer,
     ) -> None:
-        self.heard, self.staleness = Heard(), Counter[int]()
+        self.status, self.staleness = TaskStatus(), Counter[int]()
         self.fetched_bytes = self.pushed_bytes = 0
         self._comm, self._shards, self._buffers = comm, shards, buffers
         self._encoder, self._answers = encoder or Encoder(), answers
@@ -48,14 +47,14 @@ class Connection:
         """Have the next request tell that all should stop."""
         self._why = why
 
-    def _begin(self, note: Note) -> None:
+    def _begin(self, note: PushInfo) -> None:
         """What is pushed has been begun, as servers count."""
         self._taken = max(self._taken, self._told + note.examples)
 
-    def _account(self, note: Note) -> None:
+    def _account(self, note: PushInfo) -> None:
         """It is on its way."""
         self._told += note.examples
-        self.heard = replace(self.heard, examples=self.heard.examples + note.examples)
+        self.status = replace(self.status, examples=self.status.examples + note.examples)
 
     def _receive(self, shard: int, server: int, header: Tensor, out: Tensor, arriving: Arriving) -> list[Request]:
         """Have a server's answer to a fetch come into its `header` and `out` [P]."""
@@ -78,15 +77,15 @@ class Connection:
         """What was asked just now."""
         return Hearing(request, headers, self._answers, partial(self._hear, self._told), arriving or {})
 
-    def _hear(self, told: int, now: Heard) -> None:
-        """Take in how the task stood at the first server; `told` are the examples of this worker that it knew of.
+    def _hear(self, told: int, now: TaskStatus) -> None:
+        """Take in how the task stood at the first server; `encode` are the examples of this worker that it knew of.
 
         Answers may be heard in another order than they were given in.
         """
-        before = self.heard
+        before = self.status
         examples = max(before.examples, now.examples + self._told - told)
         deaths, epoch = max(before.deaths, now.deaths), max(before.epoch, now.epoch)
-        self.heard = Heard(examples, before.stop or now.stop, deaths, epoch)
+        self.status = TaskStatus(examples, before.stop or now.stop, deaths, epoch)
 
 
 class Hearing:
@@ -108,7 +107,7 @@ class Hearing:
         request: Request,
         headers: Sequence[Tensor],
         answers: type[Answer],
-        hear: Callable[[Heard], None],
+        hear: Callable[[TaskStatus], None],
         arriving: Arriving,
     ) -> None:
         self.versions: Sequence[int] = ()
@@ -133,5 +132,5 @@ class Hearing:
         answers = [self._answers.read(header) for header in self._headers]
         self.versions = [answer.version for answer in answers]
         for mirror, message, part in self._arriving.values():
-            mirror.heard(message, part)
-        self._hear(answers[0].heard)
+            mirror.decode(message, part)
+        self._hear(answers[0].status)

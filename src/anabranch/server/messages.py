@@ -5,12 +5,15 @@ there are any. A server answers a fetch, and a farewell when all workers have en
 wants news, with a header alone.
 """
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import IntEnum, unique
 from typing import Self
 
-from anabranch.server.numeric import Numbers
-from anabranch.server.transport import Heard
+import torch
+from torch import Tensor
+
+from anabranch.server.transport import Numbers, TaskStatus
 
 
 @unique
@@ -48,7 +51,7 @@ class Kind(IntEnum):
 
 
 @dataclass(frozen=True)
-class Ask(Numbers):
+class RequestHeader(Numbers):
     """A request.
 
     Attributes:
@@ -91,14 +94,14 @@ class Answer(Numbers):
     deaths: int
 
     @classmethod
-    def telling(cls, heard: Heard, version: int) -> Self:
+    def telling(cls, status: TaskStatus, version: int) -> Self:
         """How the task stands."""
-        return cls(version, heard.examples, heard.stop, heard.deaths)
+        return cls(version, status.examples, status.stop, status.deaths)
 
     @property
-    def heard(self) -> Heard:
+    def status(self) -> TaskStatus:
         """What it tells of the task."""
-        return Heard(self.examples, self.stop, self.deaths)
+        return TaskStatus(self.examples, self.stop, self.deaths)
 
 
 @dataclass(frozen=True)
@@ -112,14 +115,14 @@ class EpochAnswer(Answer):
     epoch: int
 
     @classmethod
-    def telling(cls, heard: Heard, version: int) -> Self:
+    def telling(cls, status: TaskStatus, version: int) -> Self:
         """How the task stands."""
-        return cls(version, heard.examples, heard.stop, heard.deaths, heard.epoch)
+        return cls(version, status.examples, status.stop, status.deaths, status.epoch)
 
     @property
-    def heard(self) -> Heard:
+    def status(self) -> TaskStatus:
         """What it tells of the task."""
-        return Heard(self.examples, self.stop, self.deaths, self.epoch)
+        return TaskStatus(self.examples, self.stop, self.deaths, self.epoch)
 
 
 @dataclass(frozen=True)
@@ -128,3 +131,15 @@ class Final(Numbers):
 
     stop: int
     epochs: int
+
+
+def packed(buffers: Sequence[Tensor]) -> Tensor:
+    """A copy of them all [bytes], which stays as it is while the worker goes on."""
+    return torch.cat([buffer.reshape(-1).view(torch.uint8) for buffer in buffers])
+
+
+def unpack(memory: Tensor, buffers: Sequence[Tensor]) -> None:
+    """Write into `buffers` what `packed` gave."""
+    parts = memory.split_with_sizes([buffer.nbytes for buffer in buffers])
+    for buffer, part in zip(buffers, parts, strict=True):
+        buffer.copy_(part.clone().view(buffer.dtype).view(buffer.shape))  # where a part begins, an int64 need not

@@ -7,6 +7,11 @@ from these adds the step: every push sees the sums of all pushes that came befor
 
 Beside the weights there are, at rank 0, the version of every shard and the counts of the task: examples used, their
 losses, and whether to stop. So one exchange tells them all, however many owners there are.
+
+Memory that all workers read and write at once, without locks or atomic operations: what Hogwild runs on.
+
+Niu, Recht, Ré & Wright 2011: an addition may be lost when two workers write to one element at a time, which does little
+harm where steps are small. It has the methods of a window, so that all else is as with windows.
 """
 
 from collections import Counter, deque
@@ -17,13 +22,12 @@ import torch
 from torch import Tensor
 
 from anabranch.comm.base import Communicator, Request, Window
-from anabranch.comm.requests import Every
+from anabranch.comm.requests import Done, Every
 from anabranch.errors import UsageError, flag
 from anabranch.objectives.factors import SufficientFactors
 from anabranch.server.partition import Partition
-from anabranch.server.racing import Racing
-from anabranch.server.transport import Heard, Note
-from anabranch.server.update import Add, Course, Descend, Put, Update
+from anabranch.server.transport import PushInfo, TaskStatus
+from anabranch.server.update import Add, Descend, Put, RateSchedule, Update
 
 EPSILON = 1e-10  # of torch.optim.Adagrad
 EXAMPLES, STOP, VERSIONS = 0, 1, 2  # places in the counters of rank 0; the versions of all shards come last
@@ -78,7 +82,7 @@ class OneSided:
         total: int,
         limit: int,
     ) -> None:
-        self.heard, self.staleness = Heard(), Counter[int]()
+        self.status, self.staleness = TaskStatus(), Counter[int]()
         self.fetched_bytes = self.pushed_bytes = 0
         self._shards, self._update = shards, update
         self._total, self._limit = total, limit
@@ -87,7 +91,7 @@ class OneSided:
         self._first = rank  # the shard that is put first
         self._ages = [0.0, 0.0]  # sum of ages and landed pushes, not told yet
         self._one_each = torch.ones(len(shards.pieces), dtype=torch.int64)
-        self._course = Course(update.rule) if isinstance(update, Descend) else None
+        self._course = RateSchedule(update.rule) if isinstance(update, Descend) else None
 
     def start_fetch(self, out: Tensor, taken: int) -> "_Fetching":  # noqa: ARG002 - nobody else needs to know
         """Get the parameters into `out` [P]."""
@@ -101,7 +105,7 @@ class OneSided:
         self,
         x: Tensor,
         versions: Sequence[int],
-        note: Note,
+        note: PushInfo,
         factors: Sequence[SufficientFactors] = (),  # noqa: ARG002 - nobody is there who multiplies
     ) -> Request:
         """Do to the owners' memories what a server would do with `x` [P]."""
@@ -149,7 +153,7 @@ class OneSided:
 
     def wish(self, why: int) -> None:
         """Have everybody stop. Wishes add up: that they are not 0 is what counts."""
-        if not self.heard.stop:
+        if not self.status.stop:
             self._counters.fetch_add(0, STOP, why)
             self._listen(0)
 
@@ -173,13 +177,13 @@ class OneSided:
         return x.mul_(-rate).div_(sums.add_(own).sqrt_().add_(EPSILON))
 
     def _rate(self) -> float:
-        epoch = min(self.heard.examples // self._total, self._limit - 1)  # what comes after the last one belongs to it
+        epoch = min(self.status.examples // self._total, self._limit - 1)  # what comes after the last one belongs to it
         return self._course.at(epoch) if self._course else 0.0
 
     def _listen(self, examples: int) -> None:
         """Count `examples`, and hear how the task stands."""
         before, stop = self._count(torch.tensor([examples, 0]), EXAMPLES)
-        self.heard = Heard(before + examples, stop)
+        self.status = TaskStatus(before + examples, stop)
 
     def _count(self, more: Tensor, place: int) -> list[int]:
         """Add `more` to the counters from `place` on; return what they were."""
@@ -266,3 +270,48 @@ def _own(x: Tensor, shards: Partition, rank: int) -> Tensor:
     """What `rank` owns of `x` [P], in the order of its memory."""
     parts = [x[piece.start : piece.stop] for piece in shards.of(rank)]
     return torch.cat(parts) if parts else x[:0].clone()
+
+
+class Racing:
+    """The shared memory `local` [n], of one owner, seen as a window; every operation is done when it returns."""
+
+    def __init__(self, local: Tensor) -> None:
+        self.local = local
+
+    def get(self, owner: int, out: Tensor, start: int = 0) -> None:  # noqa: ARG002 - there is one owner
+        """Copy the elements from `start` on into `out`, whatever state of others' writes they are in."""
+        out.copy_(self._part(out, start))
+
+    def put(self, owner: int, x: Tensor, start: int = 0) -> None:  # noqa: ARG002
+        """Overwrite them with `x`."""
+        self._part(x, start).copy_(x)
+
+    def accumulate(self, owner: int, x: Tensor, start: int = 0) -> None:  # noqa: ARG002
+        """Add `x`: read, add, write. What others wrote in between is lost."""
+        self._part(x, start).add_(x)
+
+    def get_accumulate(self, owner: int, x: Tensor, out: Tensor, start: int = 0) -> None:
+        """Read, then add; others may come between."""
+        self.get(owner, out, start)
+        self.accumulate(owner, x, start)
+
+    def start_get(self, owner: int, out: Tensor, start: int = 0) -> Request:
+        """As `get`."""
+        self.get(owner, out, start)
+        return Done()
+
+    def start_accumulate(self, owner: int, x: Tensor, start: int = 0) -> Request:
+        """As `accumulate`."""
+        self.accumulate(owner, x, start)
+        return Done()
+
+    def fetch_add(self, owner: int, index: int, by: int) -> int:
+        """Not here: counters must be exact.
+
+        Raises:
+            NotImplementedError: always.
+        """
+        raise NotImplementedError("racing memory cannot count: open a window for the counters.")
+
+    def _part(self, x: Tensor, start: int) -> Tensor:
+        return self.local[start : start + x.numel()]

@@ -9,14 +9,12 @@ from anabranch.comm.abilities import offstage
 from anabranch.comm.base import Communicator, Request
 from anabranch.comm.compression import Codec
 from anabranch.errors import PeerLost
-from anabranch.server.buffers import unpack
-from anabranch.server.messages import Answer, Ask, Final, Kind, Tag
-from anabranch.server.mirror import Mirror
+from anabranch.server.encoder import Mirror, Pushed
+from anabranch.server.messages import Answer, Final, Kind, RequestHeader, Tag, unpack
 from anabranch.server.partition import Partition, Piece
-from anabranch.server.pushed import Pushed
 from anabranch.server.store import ShardStore
 from anabranch.server.tracker import TaskTracker, Waiting, Worker
-from anabranch.server.traffic import Labour
+from anabranch.server.traffic import WorkerTotals
 
 
 class ShardServer:
@@ -27,7 +25,7 @@ class ShardServer:
         shards: how the parameters are cut, over all servers.
         store: the shards of this rank.
         workers: those that are alive, by their rank.
-        crew: how many workers there were at first.
+        initial_workers: how many workers there were at first.
         tracker: of the task.
         charge: told how many weights were updated, for worlds in which that takes virtual time.
         meet: what the other servers do with the first one's REST and SAVE.
@@ -47,10 +45,10 @@ class ShardServer:
         shards: Partition,
         store: ShardStore,
         workers: dict[int, Worker],
-        crew: int,
+        initial_workers: int,
         tracker: TaskTracker,
         charge: Callable[[int], None],
-        meet: Callable[[Ask], None],
+        meet: Callable[[RequestHeader], None],
         buffers: Sequence[Tensor] = (),
         codec: Codec | None = None,
         answers: type[Answer] = Answer,
@@ -58,15 +56,15 @@ class ShardServer:
         self._codec, self._answers_kind = codec, answers
         self._waiting = Waiting(workers, tracker, comm.clock)
         self._mirrors: dict[tuple[int, int], Mirror] = {}  # by worker and slot
-        self.labours, self.left_out, self.unsent = list[Labour](), 0, dict[int, Tensor]()
+        self.labours, self.left_out, self.unsent = list[WorkerTotals](), 0, dict[int, Tensor]()
         self._comm, self._shards, self._store, self._tracker = comm, shards, store, tracker
         self._charge, self._meet, self._buffers = charge, meet, buffers
         size = sum(buffer.nbytes for buffer in buffers)
         self._packed = torch.empty(size, dtype=torch.uint8, device=store.memory.device)
         self._workers, self._working, self._leaving = workers, set(workers), list[int]()
-        self._crew, self._open = crew, comm.rank != 0
+        self._initial_workers, self._open = initial_workers, comm.rank != 0
         self._answers: list[tuple[int, Request]] = []
-        self._header = Ask.room()
+        self._header = RequestHeader.room()
 
     def serve(self) -> Iterator[tuple[int, float]]:
         """Serve; yields the examples and the loss of every push that brings some, before the tracker is told of it.
@@ -80,7 +78,7 @@ class ShardServer:
             try:
                 self._settle()
                 source = self._comm.recv(self._header, None, Tag.REQUEST)
-                done = self._obey(source, Ask.read(self._header))
+                done = self._obey(source, RequestHeader.read(self._header))
                 if done is not None:
                     yield done
                     self._tracker.applied(*done)
@@ -108,9 +106,9 @@ class ShardServer:
     def call(self, kind: Kind, epoch: int) -> None:
         """As the first server, ask the others to bring their shards together where `epoch` begins or the task ends."""
         for server in range(1, self._shards.owners):
-            self._comm.send(Ask(kind, version=epoch).tensor(), server, Tag.REQUEST)
+            self._comm.send(RequestHeader(kind, version=epoch).tensor(), server, Tag.REQUEST)
 
-    def _obey(self, source: int, ask: Ask) -> tuple[int, float] | None:
+    def _obey(self, source: int, ask: RequestHeader) -> tuple[int, float] | None:
         if ask.kind == Kind.CLOSE:
             self._open = False  # at the end everybody comes by itself
         elif ask.kind in (Kind.REST, Kind.SAVE):
@@ -132,7 +130,7 @@ class ShardServer:
                 return self._take(source, ask, worker)
             case Kind.ROSTER:
                 alive = {self._workers[rank].number for rank in (*self._working, *self._leaving)}
-                dead = [number not in alive for number in range(self._crew)]
+                dead = [number not in alive for number in range(self._initial_workers)]
                 self._comm.send(torch.tensor(dead, dtype=torch.int64), source, Tag.DEAD)
             case Kind.FAREWELL:
                 self.left_out += ask.examples
@@ -149,18 +147,18 @@ class ShardServer:
         self._send(source, self._news(self._store.versions[piece.slot]).tensor(), Tag.ANSWER)
         weights = self._store.read(piece.slot)
         if self._codec:
-            weights = self._mirrors.setdefault((source, piece.slot), Mirror(self._codec)).told(weights)
+            weights = self._mirrors.setdefault((source, piece.slot), Mirror(self._codec)).encode(weights)
             self._charge(round(self._codec.effort * piece.length))
         self._send(source, weights, Tag.WEIGHTS)
 
     def _news(self, version: int = 0) -> Answer:
-        return self._answers_kind.telling(self._tracker.heard(), version)
+        return self._answers_kind.telling(self._tracker.status(), version)
 
     def _send(self, to: int, x: Tensor, tag: int) -> None:
         self._prune()
         self._answers.append((to, self._comm.isend(x, to, tag)))
 
-    def _take(self, source: int, ask: Ask, worker: Worker) -> tuple[int, float] | None:
+    def _take(self, source: int, ask: RequestHeader, worker: Worker) -> tuple[int, float] | None:
         piece = self._shards.pieces[ask.piece]
         x = self._store.room(piece.slot)
         pushed = Pushed.receive(self._comm, source, ask.cuts, piece.start, x, self._codec)
@@ -179,13 +177,13 @@ class ShardServer:
 
     def _part(self, source: int) -> None:
         if self._comm.rank == 0:
-            labour = Labour.room()
+            labour = WorkerTotals.room()
             self._comm.recv(labour, source, Tag.PAYLOAD)
             if self._codec:
                 unsent = self._store.memory.new_empty(sum(piece.length for piece in self._shards.pieces))
                 offstage(self._comm).recv(unsent, source, Tag.UNSENT)
                 self.unsent[source] = unsent
-            self.labours.append(Labour.read(labour))
+            self.labours.append(WorkerTotals.read(labour))
         self._working.discard(source)
         self._leaving.append(source)
 

@@ -4,8 +4,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from anabranch.server.numeric import Numbers
-from anabranch.server.transport import Heard
+from anabranch.server.transport import Numbers, TaskStatus
 
 
 @dataclass
@@ -28,9 +27,9 @@ class Worker(Numbers):
 class TaskTracker:
     """What the first server tells to those who ask, and hears. Other servers track nothing: they use this one."""
 
-    def heard(self) -> Heard:
+    def status(self) -> TaskStatus:
         """How the task stands."""
-        return Heard()
+        return TaskStatus()
 
     def applied(self, examples: int, loss: float) -> None:
         """A push was applied with so many examples and so great a sum of losses."""
@@ -93,5 +92,5 @@ class Waiting:
             self._workers[rank].waiting += now - since
             self._since[rank] = epoch, now
         self._tracker.settle()
-        heard = self._tracker.heard()
-        return [rank for rank, (epoch, _) in self._since.items() if heard.stop or heard.epoch > epoch]
+        status = self._tracker.status()
+        return [rank for rank, (epoch, _) in self._since.items() if status.stop or status.epoch > epoch]

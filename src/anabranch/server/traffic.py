@@ -5,11 +5,11 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Any
 
-from anabranch.server.numeric import Numbers
+from anabranch.server.transport import Numbers
 
 
 @dataclass
-class Labour(Numbers):
+class WorkerTotals(Numbers):
     """What one worker did in a task, in its own words.
 
     Attributes:
@@ -55,7 +55,7 @@ class Traffic:
     lost: int = 0
     dead: list[int] = field(default_factory=list)
     staleness: Counter[int] = field(default_factory=Counter)
-    labour: Labour = field(default_factory=Labour)
+    labour: WorkerTotals = field(default_factory=WorkerTotals)
     left_out: int | None = None
     dead_servers: list[int] | None = None
 
@@ -79,7 +79,7 @@ class Traffic:
         }
 
 
-def gathered(labours: Iterable[Labour], staleness: Iterable[Counter[int]]) -> Traffic:
+def gathered(labours: Iterable[WorkerTotals], staleness: Iterable[Counter[int]]) -> Traffic:
     """What workers did of whom none died and nothing was lost."""
     total = Traffic(labour=added(labours))
     for histogram in staleness:
@@ -89,11 +89,11 @@ def gathered(labours: Iterable[Labour], staleness: Iterable[Counter[int]]) -> Tr
     return total
 
 
-def added(labours: Iterable[Labour]) -> Labour:
+def added(labours: Iterable[WorkerTotals]) -> WorkerTotals:
     """The sums, field by field."""
     columns = zip(*(labour.numbers() for labour in labours), strict=True)
     sums = [sum(column) for column in columns]
-    return Labour.of(sums) if sums else Labour()
+    return WorkerTotals.of(sums) if sums else WorkerTotals()
 
 
 def mean(histogram: Counter[int]) -> float | None:

@@ -1,10 +1,11 @@
 """What a worker sees of a parameter server, whatever carries the parameters."""
 
 from collections import Counter
-from collections.abc import Sequence
-from dataclasses import dataclass
-from typing import Protocol
+from collections.abc import Iterable, Sequence
+from dataclasses import Field, dataclass
+from typing import Any, ClassVar, Protocol, Self
 
+import torch
 from torch import Tensor
 
 from anabranch.comm.base import Request
@@ -13,8 +14,38 @@ from anabranch.objectives.factors import SufficientFactors
 FINISHED, SIGNALLED = 1, 128  # why work stops: the second with a signal's number added to it
 
 
+class Numbers:
+    """For dataclasses whose fields are of the types int and float."""
+
+    __dataclass_fields__: ClassVar[dict[str, Field[Any]]]
+
+    def numbers(self) -> list[float]:
+        """In the order of the fields."""
+        return [float(getattr(self, name)) for name in self.__dataclass_fields__]
+
+    @classmethod
+    def of(cls, numbers: Iterable[float]) -> Self:
+        """What `numbers()` gave."""
+        kinds = [field.type for field in cls.__dataclass_fields__.values()]
+        return cls(*(value if kind is float else int(value) for kind, value in zip(kinds, numbers, strict=True)))
+
+    def tensor(self) -> Tensor:
+        """[fields] float64."""
+        return torch.tensor(self.numbers(), dtype=torch.float64)
+
+    @classmethod
+    def room(cls) -> Tensor:
+        """Memory for one."""
+        return torch.zeros(len(cls.__dataclass_fields__), dtype=torch.float64)
+
+    @classmethod
+    def read(cls, x: Tensor) -> Self:
+        """What `tensor()` gave."""
+        return cls.of(x.tolist())
+
+
 @dataclass(frozen=True)
-class Note:
+class PushInfo:
     """What a worker has done since its last note: it rides on a push.
 
     Attributes:
@@ -31,7 +62,7 @@ class Note:
 
 
 @dataclass(frozen=True)
-class Heard:
+class TaskStatus:
     """What a worker was last told.
 
     Attributes:
@@ -58,13 +89,13 @@ class Transport(Protocol):
     """The way to the shards of one task's parameters [P].
 
     Attributes:
-        heard: what was last told.
+        status: of the task, as it was last told.
         staleness: of this worker's pushes, where only the worker can know it.
         fetched_bytes: of parameters, so far.
         pushed_bytes: of what was pushed.
     """
 
-    heard: Heard
+    status: TaskStatus
     staleness: Counter[int]
     fetched_bytes: int
     pushed_bytes: int
@@ -74,7 +105,7 @@ class Transport(Protocol):
         ...
 
     def start_push(
-        self, x: Tensor, versions: Sequence[int], note: Note, factors: Sequence[SufficientFactors] = ()
+        self, x: Tensor, versions: Sequence[int], note: PushInfo, factors: Sequence[SufficientFactors] = ()
     ) -> Request:
         """Push `x` [P], computed from shards of these `versions`. The contents of `x` are used up.
 

@@ -40,7 +40,7 @@ class Put:
 Update = Descend | Add | Put
 
 
-class Course:
+class RateSchedule:
     """The learning rate of a rule as its schedule has it, for those who apply the rule themselves."""
 
     def __init__(self, rule: Rule) -> None:

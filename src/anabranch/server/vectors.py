@@ -19,7 +19,7 @@ from torch import Tensor
 from anabranch.comm.compression import NONE
 from anabranch.errors import UsageError, flag
 from anabranch.objectives.factors import SufficientFactors
-from anabranch.server.numeric import Numbers
+from anabranch.server.transport import Numbers
 
 Push = Literal["gradients", "vectors", "auto"]
 GRADIENTS: Push = "gradients"

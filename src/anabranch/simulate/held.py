@@ -14,14 +14,14 @@ from torch import nn
 from anabranch.simulate.drawing import new_figure
 from anabranch.split.cells import Cell
 from anabranch.split.layout import ROWS, is_picture
-from anabranch.split.plan import Plan
+from anabranch.split.plan import SplitPlan
 
 LETTERS = 90  # of a title that have room in a line
 MOST_NAMED = 16  # ranks whose parts have room for a number
 _DARK = 0.55  # of a colour scale from dark to light: up to there letters are white
 
 
-def draw(plan: Plan, title: str) -> Figure:
+def draw(plan: SplitPlan, title: str) -> Figure:
     """The layers with weights of their own, or that are computed in parts, the lowest at the bottom."""
     layers = [(number, cell) for number, stage in enumerate(plan.stages) for cell in stage.cells if _is_shown(cell)]
     figure = new_figure(8.0, 1.3 + 0.42 * len(layers))

@@ -13,7 +13,7 @@ from anabranch.objectives import Objective, Wrapped
 from anabranch.objectives.part import Cost, Part, Slope
 from anabranch.objectives.split import SplitBackPropagation
 from anabranch.optim import FlatOptimizer
-from anabranch.simulate.uncomputed import Uncomputed
+from anabranch.simulate.charged import Uncomputed
 from anabranch.split.layout import WORD, evenly
 from anabranch.split.network import SplitNetwork, Worked
 from anabranch.split.work import work

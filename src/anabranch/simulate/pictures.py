@@ -7,7 +7,7 @@ from typing import Any
 
 from anabranch.comm.ledger import Span
 from anabranch.simulate.relative import OVERSUBSCRIBED, Row, captions
-from anabranch.split.plan import Plan
+from anabranch.split.plan import SplitPlan
 
 MOST_NOTES = 5
 
@@ -70,7 +70,7 @@ def draw_timeline(spans: Sequence[Span], size: int, title: str, path: Path, cut:
         return drawing.save(timeline.draw(spans, size, title, cut), path)
 
 
-def draw_parts(plan: Plan, title: str, path: Path) -> list[Path]:
+def draw_parts(plan: SplitPlan, title: str, path: Path) -> list[Path]:
     """Draw a network that is cut: which rank has what of each layer.
 
     Args:

@@ -6,7 +6,7 @@ from functools import partial
 import torch
 
 from anabranch.cluster import Cluster, augmentation_seconds
-from anabranch.data.augmentation.shape import picture_shape
+from anabranch.data.augmentation.rows import picture_shape
 from anabranch.errors import UsageError, flag
 from anabranch.models import DBN
 from anabranch.simulate.loads import loads

@@ -13,7 +13,7 @@ from anabranch.objectives.split import SplitBackPropagation
 from anabranch.simulate.parts import UncomputedNetwork
 from anabranch.simulate.stage import Stage
 from anabranch.split.network import SplitNetwork
-from anabranch.split.plan import Cut, Plan, plan
+from anabranch.split.plan import Cut, SplitPlan, plan
 from anabranch.split.work import parameters
 from anabranch.types import Batch
 
@@ -111,6 +111,6 @@ def step_time(
     )
 
 
-def most_parameters(cut: Plan) -> int:
+def most_parameters(cut: SplitPlan) -> int:
     """Of the rank that has the most."""
     return max(parameters(cut, rank) for rank in range(cut.ranks))

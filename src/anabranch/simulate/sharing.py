@@ -24,7 +24,7 @@ from anabranch.objectives import Precision
 from anabranch.objectives.feedforward import fits
 from anabranch.simulate.loads import load_of
 from anabranch.simulate.replica import Sharing, step_time
-from anabranch.split.plan import CUTS, Plan, plan
+from anabranch.split.plan import CUTS, SplitPlan, plan
 from anabranch.split.work import parameters, work
 from anabranch.training.limit import of_layers
 from anabranch.wording import counted, memory_text, seconds_text
@@ -179,7 +179,7 @@ class Candidate:
     """
 
     way: Way
-    cut: Plan | None
+    cut: SplitPlan | None
     step: float
     exchange: float
     parameters: int
@@ -288,7 +288,7 @@ def _whole(job: Job) -> Candidate:
     return Candidate(way, None, job.slow * seconds, exchange(job, 1, [load.parameters]), load.parameters)
 
 
-def _split(job: Job, way: Way, cut: Plan) -> Candidate:
+def _split(job: Job, way: Way, cut: SplitPlan) -> Candidate:
     own = [parameters(cut, rank) for rank in range(cut.ranks)]
     speed = fitting(job.cluster.compute, "autograd", job.precision)
     examples, computing = job.examples(way.replicas), 0.0
@@ -311,7 +311,7 @@ def exchange(job: Job, ranks: int, own: list[int]) -> float:
     )
 
 
-def told(choice: Choice) -> str:
+def describe_choice(choice: Choice) -> str:
     """The choice and its reason, in one sentence.
 
     It stands beside one process a replica, which is what most would do; and that beside the next best.

@@ -19,10 +19,10 @@ from anabranch.comm.simulated import SimulatedCommunicator
 from anabranch.errors import UsageError, flag
 from anabranch.objectives.base import pattern_dtype
 from anabranch.records.progress import Display, Silence
+from anabranch.simulate.charged import Uncomputed
 from anabranch.simulate.parts import uncomputed_part
 from anabranch.simulate.passing import passed_up
 from anabranch.simulate.stage import Stage
-from anabranch.simulate.uncomputed import Uncomputed
 from anabranch.strategies import EpochReport, Shard, Silent, Stopping, Strategy, Task, TaskState, carry_out
 from anabranch.strategies.shard import Rows
 from anabranch.training.data_servers import prefetched, with_data_servers
@@ -30,9 +30,8 @@ from anabranch.training.plans import FINE_TUNING, taking_part
 from anabranch.training.prefetching import Prefetcher
 from anabranch.training.pretrain import Pretraining, layer_seed
 from anabranch.training.replica import divided
-from anabranch.training.run import ResolvedRun
+from anabranch.training.run import ResolvedRun, living, serving
 from anabranch.training.supervise import supervised_seed
-from anabranch.training.survivors import living, serving
 from anabranch.types import Batch, Step
 
 

@@ -2,11 +2,16 @@
 
 Messages pass between the stages, and never while torch differentiates one: simulated ranks take turns where they wait,
 which they cannot do inside its engine.
+
+A stage that is computed twice, so that nothing inside it is kept between the way up and the way back.
+
+So GPipe spares memory (Huang et al. 2019, section 2.3). `torch.utils.checkpoint` would compute inside torch's engine,
+keep the outputs, and have batch normalisation count every example twice.
 """
 
 import copy
-from collections.abc import Callable, Iterable
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import partial
 
@@ -16,12 +21,12 @@ from torch import Tensor, nn
 from anabranch.comm.base import Communicator
 from anabranch.errors import UsageError, flag
 from anabranch.models.flat import trained_parameters
-from anabranch.split.again import Again
+from anabranch.seeding import global_generators
 from anabranch.split.exchange import Exchange
 from anabranch.split.layers import part_of
 from anabranch.split.layout import UNITS, Box, Layout, given_to, lengths, within
 from anabranch.split.pieces import Pieces
-from anabranch.split.plan import Plan, Stage
+from anabranch.split.plan import SplitPlan, Stage
 
 Worked = Callable[[int, int, bool], None]
 """Hears that this rank has computed a stage, of so many examples, and whether on the way back."""
@@ -29,6 +34,55 @@ Worked = Callable[[int, int, bool], None]
 Scope = Callable[[], AbstractContextManager[object]]
 """Puts a noise and a precision in force while a stage is computed, but not while messages pass: simulated ranks share a
 thread, and so torch's state."""
+
+
+class Again:
+    """What computes `module` again as it is computed next: with the same noise, buffers and precision.
+
+    Args:
+        module: the stage.
+        window: what it is given.
+    """
+
+    def __init__(self, module: nn.Module, window: Tensor) -> None:
+        self._module, self._window, self._version = module, window, window._version
+        self._generators = global_generators(window.device)
+        self._noise, self._buffers = self._drawn(), self._kept()
+        kind = "cpu" if window.is_meta else window.device.type
+        self._precision = kind, torch.get_autocast_dtype(kind), torch.is_autocast_enabled(kind)
+
+    def can(self) -> bool:
+        """Whether the window is still what it was: a layer may write into it."""
+        return self._window._version == self._version
+
+    @contextmanager
+    def outputs(self) -> Iterator[Tensor]:
+        """The stage's outputs, to be differentiated while this lasts; noise and buffers go on as if it had not been."""
+        noise, buffers = self._drawn(), self._kept()
+        self._draw_from(self._noise)
+        self._keep(self._buffers)
+        try:
+            with torch.autocast(*self._precision):
+                found: Tensor = self._module(self._window)
+            self._draw_from(noise)
+            yield found
+        finally:
+            self._keep(buffers)
+
+    def _drawn(self) -> list[Tensor]:
+        return [generator.get_state() for generator in self._generators]
+
+    def _draw_from(self, noise: list[Tensor]) -> None:
+        for generator, state in zip(self._generators, noise, strict=True):
+            generator.set_state(state)
+
+    def _kept(self) -> list[Tensor]:
+        return [buffer.clone() for buffer in self._module.buffers()]
+
+    def _keep(self, buffers: list[Tensor]) -> None:
+        with torch.no_grad():
+            for buffer, content in zip(self._module.buffers(), buffers, strict=True):
+                buffer.copy_(content)
 
 
 @dataclass
@@ -55,7 +109,7 @@ class SplitNetwork(nn.Module):
 
     def __init__(
         self,
-        plan: Plan,
+        plan: SplitPlan,
         comm: Communicator,
         microbatches: int = 1,
         recompute: bool = False,
@@ -221,7 +275,7 @@ class _Idle(nn.Module):
     """Others compute this stage."""
 
 
-def _parts(plan: Plan, rank: int, layers: Iterable[nn.Module]) -> dict[str, nn.Module]:
+def _parts(plan: SplitPlan, rank: int, layers: Iterable[nn.Module]) -> dict[str, nn.Module]:
     """What `rank` has of each layer, by its name."""
     found = {}
     for cell, layer in zip(plan.cells, layers, strict=True):

@@ -8,7 +8,7 @@ from torch import Tensor
 
 from anabranch.comm.base import Communicator
 from anabranch.split.cells import Cell
-from anabranch.split.plan import Plan
+from anabranch.split.plan import SplitPlan
 
 TAG = 7302
 Room = Callable[..., Tensor]
@@ -56,7 +56,7 @@ class Pieces:
     ranks: tuple[tuple[Piece, ...], ...]
 
     @classmethod
-    def of(cls, plan: Plan) -> "Pieces":
+    def of(cls, plan: SplitPlan) -> "Pieces":
         """Those of a network that is cut by `plan`, without what is not trained."""
         cells = [cell for stage in plan.stages for cell in stage.cells]
         whole = {f"{cell.name}.{name}": shape for cell in cells for name, shape in _trained(cell).items()}

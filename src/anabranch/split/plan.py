@@ -40,7 +40,7 @@ class Stage:
 
 
 @dataclass(frozen=True, eq=False)
-class Plan:
+class SplitPlan:
     """A network as it is cut.
 
     Attributes:
@@ -76,7 +76,7 @@ class Plan:
 
 def plan(
     network: nn.Module, inputs: Shape, ranks: int, cut: Cut = "units", step: int = 1, *, alike: bool = False
-) -> Plan:
+) -> SplitPlan:
     """How `network` is cut among so many ranks.
 
     Args:
@@ -115,7 +115,7 @@ def plan(
         below = cell.above
     if waiting:
         stages = _joined(stages, _of_one(waiting, stages[-1].held.shape, ranks, owners[-1] if owners else 0), [])
-    found = Plan(ranks, cut, inputs, tuple(data), tuple(stages))
+    found = SplitPlan(ranks, cut, inputs, tuple(data), tuple(stages))
     if idle := sum(
         not any(cell.is_of(rank) and learns(cell) for cell in found.cells[len(data) :]) for rank in range(ranks)
     ):

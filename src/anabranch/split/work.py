@@ -7,7 +7,7 @@ from torch import nn
 
 from anabranch.split.cells import Cell
 from anabranch.split.layout import EXAMPLES
-from anabranch.split.plan import Plan, Stage
+from anabranch.split.plan import SplitPlan, Stage
 
 
 class Work(NamedTuple):
@@ -24,7 +24,7 @@ class Work(NamedTuple):
     units: float
 
 
-def work(plan: Plan, rank: int) -> list[Work]:
+def work(plan: SplitPlan, rank: int) -> list[Work]:
     """Of each stage those parts that `rank` computes."""
     lowest = next(cell for cell in plan.stages[0].cells if _names(cell, rank) or not cell.is_of(rank))
     return [_of_stage(stage, rank, lowest) for stage in plan.stages]
@@ -39,7 +39,7 @@ def _of_stage(stage: Stage, rank: int, lowest: Cell) -> Work:
     )
 
 
-def parameters(plan: Plan, rank: int) -> int:
+def parameters(plan: SplitPlan, rank: int) -> int:
     """How many `rank` has."""
     return sum(_size(cell, name, rank) for stage in plan.stages for cell in stage.cells for name in _names(cell, rank))
 

@@ -36,7 +36,7 @@ import torch
 from anabranch.comm.base import Communicator
 from anabranch.fields import check_ranges, option
 from anabranch.optim import DEFAULT_RULE, Rule
-from anabranch.server.update import Course, Descend
+from anabranch.server.update import Descend, RateSchedule
 from anabranch.server.vectors import GRADIENTS, Push
 from anabranch.strategies.declaration import declared
 from anabranch.strategies.own_pace import WINDOW, Hosting, Plan, Replica, asynchronous
@@ -83,7 +83,7 @@ class Downpour:
 
     def _work(self, task: Task, replica: Replica) -> Iterator[Step]:
         alone, w = round(self.warm_start * task.shard.total), replica.parameters
-        accrued, course = torch.zeros_like(w), Course(self.rule)
+        accrued, course = torch.zeros_like(w), RateSchedule(self.rule)
         owed = False
         for step, batch in replica.batches(alone):
             if step % self.n_fetch == 0:

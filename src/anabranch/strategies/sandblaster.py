@@ -9,7 +9,7 @@ Dean, Corrado, Monga et al. 2012, "Large scale distributed deep networks", Algor
           if first portion then FETCHPARAMETERS
           accruedgradients ← accruedgradients + COMPUTEGRADIENT(portion)
       wait until all of the batch is computed; backup copies near its end          `batch/coordinator.py`
-      COMPUTELBFGSDIRECTION(gradients, history)       `optim/batch`, on shards that tell only scalars: `server/batch`
+      COMPUTELBFGSDIRECTION(gradients, history)       `optim/batch`, on the shards of `batch/vectors.py`
       LINESEARCH(parameters, direction)               each cost is another pass through the same queue
       UPDATEPARAMETERS
 
@@ -32,7 +32,7 @@ from anabranch.errors import UsageError, flag
 from anabranch.fields import check_ranges, option
 from anabranch.optim import DEFAULT_RULE, Rule
 from anabranch.optim.batch import Backtracking, ConjugateGradients, Direction, LimitedMemory, Search, StrongWolfe
-from anabranch.strategies.batch import Plan, coordinate, hold_shard, work
+from anabranch.strategies.batch import Minimisation, coordinate, hold_shard, work
 from anabranch.strategies.declaration import declared
 from anabranch.strategies.own_pace.hosting import Hosting
 from anabranch.strategies.own_pace.served import survivors
@@ -109,7 +109,7 @@ class Sandblaster:
             colleagues = comm.split(0 if comm.rank < servers else None)
         else:
             colleagues = None if comm.rank else comm.alone()
-        plan = Plan(
+        plan = Minimisation(
             servers, self.rule, self.warm_start, self.sample, self.portion, self._direction, self._search, self.backups
         )
         if colleagues is None:

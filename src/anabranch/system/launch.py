@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import IO
 
 from anabranch.errors import Interrupted, RunLost, UsageError
-from anabranch.system.reports import Report, told_folder
+from anabranch.system.reports import Report, reported_folder
 from anabranch.system.started import REPORT, on_terminal
 from anabranch.wording import quoted
 
@@ -252,7 +252,7 @@ def _pass_stderr(stream: IO[bytes] | None, remarks: list[str]) -> None:
 
 def _reported(place: Path, ending: Ending, at_once: str, failing: str, naming: Naming) -> int:
     """The exit code, after the sentence of the rank that failed, if one did."""
-    report, folder = Report.read(place), told_folder(place)
+    report, folder = Report.read(place), reported_folder(place)
     if report and report.lost and not ending.signals:  # a run that was asked to stop must not be started again
         raise RunLost(report.lost, report.sentence.removeprefix("anabranch: "), folder)
     if report:

@@ -11,7 +11,7 @@ _TICKS = 100  # of the kernel's accounts, a second
 _BUSY = (0, 1, 2, 5, 6, 7)  # of the columns of /proc/stat: user, nice, system, irq, softirq, steal
 
 
-class Watch:
+class LoadWatch:
     """What others compute, from its making on, beside this process and all that it has started."""
 
     def __init__(self) -> None:

@@ -61,7 +61,7 @@ def tell_folder(path: Path) -> None:
             Path(report).with_suffix(_FOLDER).write_text(str(path), encoding="utf-8")
 
 
-def told_folder(place: Path) -> str | None:
+def reported_folder(place: Path) -> str | None:
     """Where the run is whose report would be at `place`, if its ranks have come so far."""
     told = place.with_suffix(_FOLDER)
     return told.read_text(encoding="utf-8") if told.exists() else None

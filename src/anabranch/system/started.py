@@ -1,7 +1,10 @@
-"""Who started this process: mpirun, srun, torchrun, or nobody; which of its ranks it is, and of how many."""
+"""Who started this process: mpirun, srun, torchrun, or nobody; its rank, and the MPI library that it has loaded."""
 
+import ctypes
 import os
 from collections.abc import Mapping, MutableMapping
+from functools import cache
+from pathlib import Path
 from typing import IO, NamedTuple
 
 from anabranch.errors import UsageError, flag
@@ -154,3 +157,20 @@ def _is_task(environment: Mapping[str, str]) -> bool:
 def _number(environment: Mapping[str, str], name: str) -> int | None:
     text = environment.get(name, "")
     return int(text) if text.isascii() and text.isdigit() else None
+
+
+def mpi_library() -> str:
+    """Its file; empty where none is loaded, or where it cannot be told."""
+    mapped = {Path(line.split()[-1]) for line in Path("/proc/self/maps").read_text(encoding="utf-8").splitlines()}
+    return next((str(path) for path in sorted(mapped) if path.name.startswith(("libmpi.", "libmpich."))), "")
+
+
+@cache
+def is_cuda_aware() -> bool:
+    """Whether MPI, which must have been started, reads and writes a GPU's memory by itself.
+
+    Open MPI says so by an extension, which others have taken over; whoever lacks it is not asked to.
+    """
+    library = mpi_library()
+    query = getattr(ctypes.CDLL(library), "MPIX_Query_cuda_support", None) if library else None
+    return bool(query and query())

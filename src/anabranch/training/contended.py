@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from anabranch.records.progress import Display
-from anabranch.system.others import Watch
+from anabranch.system.others import LoadWatch
 
 _AFTER = 5.0  # seconds of training
 _MUCH = 0.25  # of the cores' time
@@ -15,12 +15,12 @@ _SHORT_WAITS = {"GOMP_SPINCOUNT", "OMP_WAIT_POLICY"}
 
 
 @contextmanager
-def told_of_others(threads: int, display: Display) -> Iterator[None]:
+def warning_of_contention(threads: int, display: Display) -> Iterator[None]:
     """Say so while it lasts, where this process alone trains, on several `threads`."""
     if threads == 1 or _SHORT_WAITS & set(os.environ):
         yield
         return
-    watch = Watch()
+    watch = LoadWatch()
 
     def look() -> None:
         if (share := watch.share()) > _MUCH:

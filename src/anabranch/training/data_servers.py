@@ -60,15 +60,15 @@ def with_data_servers(
     if not run.data_servers:
         return work(comm, None)
     first = run.servers + run.workers
-    crew = comm.split(int(comm.rank >= first))
+    trainers = comm.split(int(comm.rank >= first))
     line = comm.split(None if comm.rank < run.servers else 0)
     if comm.rank >= first and line:
         DataServer(line, run.workers, rows(line), run.numerics.weights).serve()
         return None
-    assert crew is not None
+    assert trainers is not None
     prefetcher = Prefetcher(line, run.workers) if line else None
     try:
-        found = work(crew, prefetcher)
+        found = work(trainers, prefetcher)
     except Interrupted as error:
         if prefetcher and virtual_time(comm) is None:  # which ends with the first rank that fails
             prefetcher.end(error.exit_code - 128)

@@ -115,7 +115,7 @@ class Divided:
         """On other ranks than the very first an outline, unless a program is to have it there."""
         return self._wholes[part]
 
-    def bereaved(self, lost: PeerLost) -> PeerLost:
+    def named_loss(self, lost: PeerLost) -> PeerLost:
         """Names the worker, or the server. Where servers go on without a worker, what is left of it dies, too."""
         servers, each = self._run.servers, self._run.span
         if Feature.FAILURES in self._comm.provides and 0 < servers <= self._comm.rank // each and self._own.failed():

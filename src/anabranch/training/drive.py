@@ -17,7 +17,7 @@ from anabranch.records.folder import RunFolder
 from anabranch.records.progress import Display
 from anabranch.strategies import Staged, as_it_is
 from anabranch.system.signals import StopFlag
-from anabranch.training.contended import told_of_others
+from anabranch.training.contended import warning_of_contention
 from anabranch.training.data_servers import Read, as_they_are
 from anabranch.training.resolve import make_ready
 from anabranch.training.run import ResolvedRun
@@ -110,7 +110,7 @@ def drive(
         trainer = Trainer(run, folder, display, stop, staged, world is not None, watched, read)
         if comm is not None:
             return trainer.run(comm) or {}
-        with told_of_others(run.threads, display):
+        with warning_of_contention(run.threads, display):
             return first_result((world or SimulatedWorld(run.ranks)).run(trainer.run))
 
 

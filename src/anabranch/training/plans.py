@@ -7,8 +7,7 @@ from typing import Generic, TypeVar, cast
 
 from anabranch.comm.base import Communicator
 from anabranch.options.config import Config
-from anabranch.options.draw import Draw
-from anabranch.options.phase import PhaseOptions
+from anabranch.options.phase import Draw, PhaseOptions
 from anabranch.seeding import derive_seed
 from anabranch.strategies import Strategy, strategy
 from anabranch.strategies.catalogue import find

@@ -25,7 +25,7 @@ from anabranch.objectives import Accumulated, Objective, Precision
 from anabranch.objectives.contrastive import check_settings
 from anabranch.objectives.denoising import check_corruption
 from anabranch.objectives.layerwise import contrastive_divergence, denoising
-from anabranch.options.draw import Draw
+from anabranch.options.phase import Draw
 from anabranch.seeding import derive_seed
 from anabranch.strategies import Journal, Shard, Staged, Stopping, Strategy, Task, as_it_is, carry_out
 from anabranch.strategies.shard import Renewed, Rows, rows_in, taken_each

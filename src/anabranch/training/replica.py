@@ -22,7 +22,7 @@ from anabranch.training.run import ResolvedRun
 Tensors = Callable[[], dict[str, Tensor]]
 
 
-class Replica(Protocol):
+class ModelReplica(Protocol):
     """One rank's place in its replica.
 
     Attributes:
@@ -51,7 +51,7 @@ class Replica(Protocol):
         """That of which `part` was trained here; the very first rank has its values once they were gathered."""
         ...
 
-    def bereaved(self, lost: PeerLost) -> PeerLost:
+    def named_loss(self, lost: PeerLost) -> PeerLost:
         """What this rank ends with that has met `lost`; it does not return where others go on without its replica."""
         ...
 
@@ -95,7 +95,7 @@ class Undivided:
         """It is."""
         return part
 
-    def bereaved(self, lost: PeerLost) -> PeerLost:
+    def named_loss(self, lost: PeerLost) -> PeerLost:
         """The same."""
         return lost
 

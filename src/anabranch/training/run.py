@@ -3,8 +3,9 @@
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
+import torch
 from torch import nn
 
 from anabranch.comm.base import Communicator
@@ -17,13 +18,18 @@ from anabranch.options.config import Config
 from anabranch.options.model import ModelDescription
 from anabranch.records.record import Record
 from anabranch.split.layout import WORD
-from anabranch.split.plan import Plan, plan
+from anabranch.split.plan import SplitPlan, plan
 from anabranch.strategies import Hosting
+from anabranch.strategies.own_pace.meeting import by_first
+from anabranch.strategies.own_pace.served import survivors
 from anabranch.training import plans
 from anabranch.training.build import Build, build_model, with_classes
 from anabranch.training.plans import Phase
 from anabranch.training.pretrain import Pretraining
 from anabranch.training.supervise import Supervision
+
+C = TypeVar("C", bound=Communicator)
+T = TypeVar("T")
 
 
 def _nothing(_comm: Communicator, _model: nn.Module, _network: nn.Module | None, _summary: object) -> None:
@@ -140,7 +146,7 @@ class ResolvedRun:
         """The one to which the task of that name belongs."""
         return self.finetuning if task == plans.FINE_TUNING and self.finetuning else self.training
 
-    def shared_out(self, network: nn.Module, inputs: tuple[int, ...], task: str) -> Plan:
+    def shared_out(self, network: nn.Module, inputs: tuple[int, ...], task: str) -> SplitPlan:
         """How `network`, of the task of that name, is cut for the ranks of a worker.
 
         Raises:
@@ -168,3 +174,36 @@ class ResolvedRun:
         """As this rank has it: with its own module, and its own strategy objects."""
         finetuning = self.finetuning.own() if self.finetuning else None
         return replace(self, parts=self.parts.of(rank), training=self.training.own(), finetuning=finetuning)
+
+
+def living(run: ResolvedRun, comm: C, servers: int) -> C:
+    """Those of `comm` that live, where the others go on without the dead; else all. Its first ranks serve. Collective.
+
+    Raises:
+        PeerLost: a rank is dead that the run cannot do without.
+    """
+    return survivors(comm, servers, copied=run.copied) if servers else comm
+
+
+def serving(run: ResolvedRun, alive: Communicator, comm: Communicator, servers: int) -> int:
+    """How many of the first `servers` ranks of `comm` are among those `alive`. Collective among these."""
+    if not (servers and run.copied):
+        return servers
+    count = torch.tensor(int(comm.rank < servers))
+    alive.allreduce(count)
+    return int(count)
+
+
+def on_first(run: ResolvedRun, comm: Communicator, lead: Callable[[], None], work: Callable[[], T]) -> T | None:
+    """What `work` returns on the first rank; None elsewhere.
+
+    Where that may die, it is the first living one, which is to `lead` from now on. Collective then.
+    """
+    if not run.copied:
+        return work() if comm.rank == 0 else None
+
+    def leading() -> T:
+        lead()
+        return work()
+
+    return by_first(comm, leading)

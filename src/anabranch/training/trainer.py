@@ -24,7 +24,7 @@ from anabranch.records.gallery import write_gallery
 from anabranch.records.journal import RunJournal
 from anabranch.records.progress import Display
 from anabranch.records.record import Record
-from anabranch.records.summary import crew, write_results
+from anabranch.records.summary import describe_ranks, write_results
 from anabranch.split.network import SplitNetwork
 from anabranch.strategies import Hosting, Shard, Staged, Strategy, as_it_is
 from anabranch.strategies.shard import Rows
@@ -39,11 +39,10 @@ from anabranch.training.placed import placed
 from anabranch.training.plans import FINE_TUNING, TRAINING, Phase, taking_part
 from anabranch.training.prefetching import Prefetcher
 from anabranch.training.pretrain import pretrain
-from anabranch.training.replica import Replica, Undivided
-from anabranch.training.run import ResolvedRun
+from anabranch.training.replica import ModelReplica, Undivided
+from anabranch.training.run import ResolvedRun, living, on_first, serving
 from anabranch.training.speed import with_speeds, works
 from anabranch.training.supervise import Supervision, supervise
-from anabranch.training.survivors import living, on_first, serving
 from anabranch.wording import memory_text
 
 
@@ -92,7 +91,7 @@ class Trainer:
                     everybody,
                     own,
                     trainer._rows,
-                    lambda crew, prefetcher: replace(trainer, prefetcher=prefetcher)._run(crew),
+                    lambda trainers, prefetcher: replace(trainer, prefetcher=prefetcher)._run(trainers),
                 )
         except torch.OutOfMemoryError as error:
             raise AnabranchError(
@@ -119,7 +118,9 @@ class Trainer:
         if comm.rank == 0:
             journal.records += self._records()
             how = run.config.parallel
-            staff = crew(run.workers, run.servers, how.world, torch.get_num_threads(), run.span, run.data_servers)
+            staff = describe_ranks(
+                run.workers, run.servers, how.world, torch.get_num_threads(), run.span, run.data_servers
+            )
             gpu = "" if run.numerics.device.type == "cpu" else f", on {gpus.name(run.numerics.device)}"
             self.display.say(f"{staff}, {run.numerics.precision}{gpu}")
         model = own.model(journal)
@@ -127,7 +128,7 @@ class Trainer:
             network = self._train(model, own, journal)
             self._share_buffers(network, own, journal)
         except PeerLost as lost:
-            raise own.bereaved(lost) from lost
+            raise own.named_loss(lost) from lost
         finally:
             journal.close()  # the record shows what led to a failure, too
         whole, classifying = own.whole(model), None if network is None else own.whole(network)
@@ -139,7 +140,7 @@ class Trainer:
         parts.finished(alive, whole, classifying, summary)
         return summary
 
-    def _place(self, comm: Communicator) -> Replica:
+    def _place(self, comm: Communicator) -> ModelReplica:
         """This rank's, in its replica."""
         if self.resolved.span == 1:
             return Undivided(comm, self.resolved)
@@ -199,7 +200,7 @@ class Trainer:
         drawn = self.resolved.config.run.tensorboard and self.folder
         return [*self.resolved.parts.records, *([EventFiles(drawn.events, drawn.steps)] if drawn else [])]
 
-    def _share_buffers(self, network: nn.Module | None, own: Replica, journal: RunJournal) -> None:
+    def _share_buffers(self, network: nn.Module | None, own: ModelReplica, journal: RunJournal) -> None:
         """Give everybody the buffers (running statistics) of the first worker: those of a server saw no examples."""
         if network is None or next(own.whole(network).buffers(), None) is None:
             return
@@ -209,7 +210,7 @@ class Trainer:
         if last.servers:
             own.gather(network, journal)
 
-    def _train(self, model: nn.Module, own: Replica, journal: RunJournal) -> nn.Module | None:
+    def _train(self, model: nn.Module, own: ModelReplica, journal: RunJournal) -> nn.Module | None:
         """Train `model`; return what classifies in the end, or None for an unsupervised run."""
         phase = self.resolved.training
         if isinstance(phase.plan, Supervision):
@@ -225,7 +226,7 @@ class Trainer:
         own.gather(model, journal)
         return self._fine_tune(model, own, journal)
 
-    def _fine_tune(self, dbn: DBN, own: Replica, journal: RunJournal) -> nn.Module | None:
+    def _fine_tune(self, dbn: DBN, own: ModelReplica, journal: RunJournal) -> nn.Module | None:
         phase = self.resolved.finetuning
         if phase is None:
             return None
@@ -244,7 +245,7 @@ class Trainer:
         network: nn.Module,
         phase: Phase[Any],
         plan: Supervision,
-        own: Replica,
+        own: ModelReplica,
         comm: Communicator,
         journal: RunJournal,
     ) -> None:

@@ -7,7 +7,7 @@ import pytest
 
 from anabranch.data.formats.arrays.found import in_layout
 from anabranch.data.formats.arrays.layout import channels_first, examples_first
-from anabranch.data.formats.earlier import read_earlier
+from anabranch.data.formats.content import read_earlier
 from anabranch.errors import DataError
 
 

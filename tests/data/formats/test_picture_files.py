@@ -13,7 +13,7 @@ import numpy.typing as npt
 import pytest
 from PIL import Image
 
-from anabranch.data.formats.earlier import read_earlier
+from anabranch.data.formats.content import read_earlier
 from anabranch.data.formats.pictures import decode
 from anabranch.data.formats.pictures.decode import read_pictures
 from anabranch.data.formats.pictures.picture_names import SUFFIXES

@@ -18,8 +18,12 @@ from typing import ClassVar, Protocol
 import torch
 from torch import Tensor
 
+from anabranch.errors import UsageError, flag
 from anabranch.kernels import Memory
 from anabranch.kernels.compression import BLOCK, REGION, from_int8, from_largest, to_bfloat16, to_int8, to_largest
+
+NONE = "none"
+_PART = 0.01  # of `topk` by itself
 
 
 class Codec(Protocol):
@@ -192,3 +196,41 @@ def _scaled(message: Tensor, count: int) -> tuple[Tensor, Tensor]:
     """The scales [n / BLOCK] and the steps [n]."""
     scales = 4 * -(-count // BLOCK)
     return message[:scales].view(torch.float32), message[scales : scales + count].view(torch.int8)
+
+
+def codec(name: str) -> Codec | None:
+    """The codec that is called `name`; None of `none`.
+
+    Raises:
+        UsageError: there is no such codec.
+    """
+    kind, given, part = name.partition(":")
+    plain: dict[str, Codec | None] = {NONE: None, "bf16": BFloat16(), "int8": Int8()}
+    if kind == "topk":
+        return Largest(_read(part, name) if given else _PART)
+    if name not in plain:
+        raise _unknown(name)
+    return plain[name]
+
+
+def check_compression(name: str) -> None:
+    """Refuse a name that `codec` does not know.
+
+    Raises:
+        UsageError: naming those that there are.
+    """
+    codec(name)
+
+
+def _read(part: str, name: str) -> float:
+    try:
+        found = float(part)
+    except ValueError:
+        raise _unknown(name) from None
+    if not 0 < found <= 1:
+        raise UsageError(f"{flag('compress')} {name} would send a part of {part}: give one above 0 and up to 1.")
+    return found
+
+
+def _unknown(name: str) -> UsageError:
+    return UsageError(f"{flag('compress')} {name} is none of bf16, int8, topk:0.01 (a part of all) and none.")

@@ -21,7 +21,7 @@ from anabranch.comm.mpi.reduce import Reducer
 from anabranch.comm.mpi.request import Expected, Stood, start_sending
 from anabranch.comm.mpi.window import open_window
 from anabranch.errors import Unsupported
-from anabranch.system.loaded import is_cuda_aware
+from anabranch.system.started import is_cuda_aware
 
 P = ParamSpec("P")
 R = TypeVar("R")

@@ -21,7 +21,7 @@ class Pending(Protocol):
         ...
 
 
-class Progress:
+class ProgressEngine:
     """The operations of this process that are under way, and the thread that lets MPI get on with them.
 
     It also holds them: a request that its owner forgets still has memory that MPI reads or writes.
@@ -73,6 +73,6 @@ class Progress:
             return [] if self._ended or MPI.Is_finalized() else list(self._pending)
 
 
-PROGRESS = Progress(MPI.Query_thread() == MPI.THREAD_MULTIPLE)
+PROGRESS = ProgressEngine(MPI.Query_thread() == MPI.THREAD_MULTIPLE)
 # Runs before mpi4py finalizes MPI, which it does when the interpreter is gone.
 atexit.register(PROGRESS.end)

@@ -8,8 +8,7 @@ import torch
 
 from anabranch.comm.costs import Links, Price
 from anabranch.comm.ledger import Ledger
-from anabranch.comm.simulated.deadlock import name_ranks
-from anabranch.comm.simulated.scheduler import Scheduler, Strand
+from anabranch.comm.simulated.scheduler import Scheduler, Strand, name_ranks
 from anabranch.errors import CommunicationError, PeerLost
 
 P = TypeVar("P")

@@ -14,12 +14,13 @@ from torch import Tensor
 
 from anabranch.data.augmentation.description import Augmentation
 from anabranch.data.augmentation.drawn import Moves, noise_seeds, smoothing
-from anabranch.data.augmentation.shape import picture_shape
 from anabranch.data.dataset import Dataset
 from anabranch.data.examples import CHUNK_ROWS, Examples
 from anabranch.data.lazy.asked import Asked
 from anabranch.data.lazy.items import seeds_of
+from anabranch.data.pictures import check_channels_first, shape_of_pictures
 from anabranch.data.tensors import Array
+from anabranch.errors import UsageError, flag
 from anabranch.kernels import Memory, smooth_noise, warp
 from anabranch.seeding import derive_seed
 from anabranch.types import Batch
@@ -140,3 +141,37 @@ def made_ahead(make: Callable[[Given], Made], givens: Iterable[Given], depth: in
             yield made
     finally:
         pool.shutdown(cancel_futures=True)
+
+
+def picture_shape(dataset: Dataset, ranges: Augmentation) -> tuple[int, int, int]:
+    """(channels, height, width) of the pictures of `dataset`, which `ranges` are to change.
+
+    Raises:
+        UsageError: they are no pictures, have their channels last, or would be moved out of sight.
+    """
+    shape = shape_of_pictures(dataset)
+    if shape is None or len(shape) != 3:
+        raise UsageError(
+            f"{flag('augment')} changes pictures, but {dataset.name} has {_found(dataset)}: leave it out, or give "
+            "pictures as arrays [n, height, width] or [n, channels, height, width]."
+        )
+    check_channels_first(shape, dataset.name)
+    check_in_sight(ranges, shape[1], shape[2])
+    return shape[0], shape[1], shape[2]
+
+
+def check_in_sight(ranges: Augmentation, height: int, width: int) -> None:
+    """Refuse to move pictures of this size away.
+
+    Raises:
+        UsageError: `ranges` would.
+    """
+    if ranges.reach >= min(height, width):
+        raise UsageError(
+            f"{flag('augment')} would move pictures of {height} x {width} pixels by up to {ranges.reach:g}, out of "
+            "sight: use a smaller shift or crop."
+        )
+
+
+def _found(dataset: Dataset) -> str:
+    return f"examples {list(dataset.shape)}" if dataset.shape else f"rows of {dataset.train.width} features"

@@ -1,5 +1,8 @@
 """What a reader finds: the arrays of a data set by their roles, nothing scaled and no label counted."""
 
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal, Protocol
@@ -9,6 +12,8 @@ from anabranch.data.tensors import Array
 
 Header = Literal["yes", "no"]
 """Whether a table of text has a row with the names of its columns."""
+
+_EARLIER = ContextVar("earlier", default=False)
 
 
 @dataclass(frozen=True, eq=False)
@@ -74,3 +79,18 @@ class TableReader(Protocol):
     def __call__(self, path: Path, labels: str | None = None, learnt: Learnt | None = None, /) -> Content:
         """As `Reader`; with what a run has `learnt` from, its columns are found by their names."""
         ...
+
+
+@contextmanager
+def read_earlier(earlier: bool = True) -> Iterator[None]:
+    """Read all files in here so, if these rules are `earlier` ones."""
+    token = _EARLIER.set(earlier)
+    try:
+        yield
+    finally:
+        _EARLIER.reset(token)
+
+
+def is_earlier() -> bool:
+    """Whether the file that is being read is to be read as it was."""
+    return _EARLIER.get()

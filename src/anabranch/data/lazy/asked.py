@@ -150,3 +150,17 @@ def standing_for(source: Source, some: Sample, dtype: Any) -> Unread:
     """In place of the features of `source`, of which `some` are known."""
     shape = some.places[0].shape[1:] if not some.several else (sum(int(np.prod(x.shape[1:])) for x in some.inputs),)
     return Unread.of(source, shape, np.float32 if some.several else dtype, several=some.several)
+
+
+@dataclass(frozen=True, eq=False)
+class Columns:
+    """Arrays of one length: the rows of each are one input of the examples, and the same in every epoch."""
+
+    whole: Sample
+
+    def __len__(self) -> int:
+        return len(self.whole.inputs[0])
+
+    def read(self, rows: Array, epoch: int) -> Sample:  # noqa: ARG002 - as that of `Items`
+        """These rows of all arrays."""
+        return self.whole.mapped(lambda array: array[rows])

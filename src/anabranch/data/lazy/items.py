@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from anabranch.data.lazy.samples import Sample, check_alike, sample_of, together
-from anabranch.data.progress import told
+from anabranch.data.progress import with_progress
 from anabranch.data.tensors import Array
 from anabranch.errors import DataError
 from anabranch.seeding import derive_seed
@@ -93,7 +93,7 @@ class Items:
         size = _BLOCK if self.collate is None else 1  # a batch of one has nothing to be aligned with
         first = None
         count = self.looked_at
-        for start in told(range(0, count, size), -(-count // size), f"reading {self.what}"):
+        for start in with_progress(range(0, count, size), -(-count // size), f"reading {self.what}"):
             rows = np.arange(start, min(start + size, count))
             sample = self.read(rows, 0)
             first = first or sample.row(0)

@@ -4,8 +4,7 @@ from dataclasses import replace
 
 import numpy as np
 
-from anabranch.data.lazy.asked import Source, Unread
-from anabranch.data.lazy.columns import Columns
+from anabranch.data.lazy.asked import Columns, Source, Unread
 from anabranch.data.lazy.items import Items
 from anabranch.data.lazy.samples import Sample
 from anabranch.data.lazy.stream import Stream

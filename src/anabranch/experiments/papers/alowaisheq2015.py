@@ -9,9 +9,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from anabranch.experiments.cell import Cell, Outcome
-from anabranch.experiments.findings import Comparison, Entry, Findings, Line, Panel, Picture, averages
+from anabranch.experiments.findings import Comparison, Entry, Findings, Known, Line, Panel, Picture, averages, whole
 from anabranch.experiments.paper import Repeats, Scope
-from anabranch.experiments.partial import Known, whole
 from anabranch.objectives import Precision
 
 EPOCHS = (100, 200, 250, 500)

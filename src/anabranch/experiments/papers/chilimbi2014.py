@@ -12,9 +12,8 @@ from dataclasses import dataclass
 from scipy.stats import ttest_1samp
 
 from anabranch.experiments.cell import Cell, Outcome
-from anabranch.experiments.findings import Comparison, Entry, Findings, Line, Panel, Picture, averages
+from anabranch.experiments.findings import Comparison, Entry, Findings, Line, Panel, Picture, averages, whole
 from anabranch.experiments.paper import Repeats, Scope
-from anabranch.experiments.partial import whole
 from anabranch.objectives import Precision
 from anabranch.wording import counted
 

@@ -10,11 +10,10 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from anabranch.experiments.cell import Cell, Outcome
-from anabranch.experiments.findings import Comparison, Entry, Findings, Panel, Picture
+from anabranch.experiments.findings import Comparison, Entry, Findings, Panel, Picture, whole
 from anabranch.experiments.model_parallelism import Shared
 from anabranch.experiments.paper import Repeats, Scope
 from anabranch.experiments.papers.dean2012.model_parallelism import PICTURES
-from anabranch.experiments.partial import whole
 from anabranch.objectives import Precision
 
 WHERE = ("--cluster", "cots-2013", "--tasks-per-node", "4")

@@ -14,9 +14,8 @@ from functools import partial
 from torch import nn
 
 from anabranch.experiments.cell import Cell, Outcome
-from anabranch.experiments.findings import Comparison, Entry, Findings, Line, Panel, Picture, averages
+from anabranch.experiments.findings import Comparison, Entry, Findings, Line, Panel, Picture, averages, whole
 from anabranch.experiments.paper import Repeats, Scope
-from anabranch.experiments.partial import whole
 from anabranch.models import mlp
 from anabranch.objectives import Precision
 

@@ -8,17 +8,16 @@ from torch import Tensor
 
 from anabranch.comm.base import Communicator, Request
 from anabranch.objectives.factors import SufficientFactors
-from anabranch.server.buffers import packed
 from anabranch.server.connection import Arriving, Connection, Hearing
 from anabranch.server.copies.exchange import Ask, Exchange
 from anabranch.server.copies.holders import Holders
 from anabranch.server.copies.messages import Order
 from anabranch.server.copies.replication import FIRST
 from anabranch.server.encoder import Encoder
-from anabranch.server.messages import EpochAnswer, Kind, Tag
+from anabranch.server.messages import EpochAnswer, Kind, Tag, packed
 from anabranch.server.partition import Partition
-from anabranch.server.traffic import Labour
-from anabranch.server.transport import Note
+from anabranch.server.traffic import WorkerTotals
+from anabranch.server.transport import PushInfo
 
 
 class CopyClient(Connection):
@@ -59,7 +58,7 @@ class CopyClient(Connection):
         return self._exchange(ask, headers, arriving)
 
     def start_push(
-        self, x: Tensor, versions: Sequence[int], note: Note, factors: Sequence[SufficientFactors] = ()
+        self, x: Tensor, versions: Sequence[int], note: PushInfo, factors: Sequence[SufficientFactors] = ()
     ) -> Request:
         """Push `x` [P]; the first shard's primary counts for all, so the note and the buffers go with that shard."""
         self._begin(note)
@@ -73,7 +72,7 @@ class CopyClient(Connection):
         headers = [self._answers.room() for _ in contents]
 
         def ask(server: int, shard: int) -> Iterator[Request]:
-            (cuts, content), told = contents[shard], note if shard == FIRST else Note()
+            (cuts, content), told = contents[shard], note if shard == FIRST else PushInfo()
             own = replace(order, piece=shard, version=versions[shard], cuts=len(cuts))
             own = replace(own, examples=told.examples, loss=told.loss, waiting=told.waiting)
             self._comm.isend(own.tensor(), server, Tag.REQUEST)
@@ -108,7 +107,7 @@ class CopyClient(Connection):
         Exchange(self._comm, self._holders, [FIRST], ask).wait()
         return frozenset(dead.nonzero().view(-1).tolist())
 
-    def farewell(self, labour: Labour, left_out: int = 0) -> None:
+    def farewell(self, labour: WorkerTotals, left_out: int = 0) -> None:
         """Tell that this worker has ended, what it did, and how many examples of its passes it has left out."""
         header = self._answers.room()
 

@@ -13,8 +13,7 @@ from torch import Tensor
 
 from anabranch.comm.base import Communicator
 from anabranch.comm.tensors import share_text
-from anabranch.server.buffers import packed, unpack
-from anabranch.server.messages import Ask
+from anabranch.server.messages import RequestHeader, packed, unpack
 from anabranch.server.outbox import Outbox
 
 
@@ -30,7 +29,7 @@ class Between(IntEnum):
 
 
 @dataclass(frozen=True)
-class Order(Ask):
+class Order(RequestHeader):
     """A request, or what one server tells another.
 
     Attributes:

@@ -11,12 +11,11 @@ from anabranch.comm.base import Communicator
 from anabranch.comm.compression import Codec
 from anabranch.server.copies.holders import AllCopiesLost, Holders
 from anabranch.server.copies.messages import Between, Order, Parcel
-from anabranch.server.copies.shard import ShardCopy
-from anabranch.server.copies.snapshot import Snapshot
+from anabranch.server.copies.shard import ShardCopy, Snapshot
+from anabranch.server.encoder import Pushed
 from anabranch.server.messages import Tag
 from anabranch.server.outbox import Outbox
 from anabranch.server.partition import Partition
-from anabranch.server.pushed import Pushed
 from anabranch.server.update import Update
 
 FIRST = 0

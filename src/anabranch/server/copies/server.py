@@ -10,17 +10,16 @@ from torch import Tensor
 from anabranch.comm.base import Communicator
 from anabranch.comm.compression import Codec
 from anabranch.errors import PeerLost
-from anabranch.server.buffers import unpack
 from anabranch.server.copies.holders import AllCopiesLost, Holders
 from anabranch.server.copies.messages import Between, Order, Parcel
 from anabranch.server.copies.replication import FIRST, Replication
-from anabranch.server.messages import EpochAnswer, Kind, Tag
-from anabranch.server.mirror import Mirror
+from anabranch.server.encoder import Mirror
+from anabranch.server.messages import EpochAnswer, Kind, Tag, unpack
 from anabranch.server.outbox import Outbox
 from anabranch.server.partition import Partition
 from anabranch.server.tracker import TaskTracker, Waiting, Worker
-from anabranch.server.traffic import Labour
-from anabranch.server.transport import SIGNALLED, Heard
+from anabranch.server.traffic import WorkerTotals
+from anabranch.server.transport import SIGNALLED, TaskStatus
 from anabranch.server.update import Update
 
 
@@ -34,7 +33,7 @@ class CopyServer:
         weights: [P], all weights at the start.
         update: what a push does.
         workers: those that are alive, by their rank.
-        crew: how many workers there were at first.
+        initial_workers: how many workers there were at first.
         tracker: of the task.
         charge: told how many weights were updated, for worlds in which that takes virtual time.
         buffers: of the model: at the first server they become those of the first worker that lives.
@@ -55,18 +54,18 @@ class CopyServer:
         weights: Tensor,
         update: Update,
         workers: dict[int, Worker],
-        crew: int,
+        initial_workers: int,
         tracker: TaskTracker,
         charge: Callable[[int], None],
         buffers: Sequence[Tensor] = (),
         codec: Codec | None = None,
         epoch: int = 0,
     ) -> None:
-        self.labours, self.left_out = dict[int, Labour](), dict[int, int]()
+        self.labours, self.left_out = dict[int, WorkerTotals](), dict[int, int]()
         self._comm, self._shards, self._tracker = comm, shards, tracker
         self._charge, self._buffers, self._codec, self._epoch = charge, buffers, codec, epoch
         self._packed = torch.empty(sum(one.nbytes for one in buffers), dtype=torch.uint8, device=weights.device)
-        self._workers, self._working, self._crew = workers, set(workers), crew
+        self._workers, self._working, self._initial_workers = workers, set(workers), initial_workers
         self._dead, self._mourned = frozenset[int](), set[int]()
         self._waiting = Waiting(workers, tracker, comm.clock)
         self._mirrors: dict[tuple[int, int], Mirror] = {}  # by worker and shard
@@ -75,7 +74,7 @@ class CopyServer:
             comm, self._outbox, self._holders, shards, weights, update, codec, charge, self._account
         )
         self._header, self._open = Order.room(), True
-        self._heard, self._later = tracker.heard(), deque[tuple[int, Heard]]()  # what is safe, and what will be
+        self._status, self._later = tracker.status(), deque[tuple[int, TaskStatus]]()  # what is safe, and what will be
 
     @property
     def leads(self) -> bool:
@@ -190,12 +189,12 @@ class CopyServer:
                 self._waiting.join(source, order.version)
             case Kind.ROSTER:
                 alive = {worker.number for rank, worker in self._workers.items() if rank not in self._dead}
-                dead = [number not in alive for number in range(self._crew)]
+                dead = [number not in alive for number in range(self._initial_workers)]
                 self._outbox.send(torch.tensor(dead, dtype=torch.int64), source, Tag.DEAD)
             case Kind.FAREWELL:
-                labour = Labour.room()
+                labour = WorkerTotals.room()
                 self._comm.recv(labour, source, Tag.PAYLOAD)
-                self.labours[source], self.left_out[source] = Labour.read(labour), order.examples
+                self.labours[source], self.left_out[source] = WorkerTotals.read(labour), order.examples
                 self._working.discard(source)
                 self.copies.finish(order)
                 self.copies.promise(FIRST, source, Tag.FINAL)
@@ -222,9 +221,9 @@ class CopyServer:
         """End the epoch if it is time, and answer those that have waited for that."""
         if not self._waiting:
             return
-        epoch = self._tracker.heard().epoch
+        epoch = self._tracker.status().epoch
         ready = self._waiting.settle()
-        if self._tracker.heard().epoch != epoch:
+        if self._tracker.status().epoch != epoch:
             self.copies.finish(Order(Between.ENTRY))
             self._learn(FIRST)
         for rank in ready:
@@ -236,21 +235,21 @@ class CopyServer:
         weights = copy.weights.clone()
         self._outbox.send(self._news(copy.version).tensor(), source, Tag.ANSWER)
         if self._codec:
-            weights = self._mirrors.setdefault((source, shard), Mirror(self._codec)).told(weights)
+            weights = self._mirrors.setdefault((source, shard), Mirror(self._codec)).encode(weights)
             self._charge(round(self._codec.effort * len(copy.weights)))
         self._outbox.send(weights, source, Tag.WEIGHTS)
 
     def _learn(self, shard: int) -> None:
         """Remember how the task stands, to tell it when no death can undo it: who hears of the end goes."""
         if shard == FIRST:
-            self._later.append((self.copies[FIRST].sequence, self._tracker.heard()))
+            self._later.append((self.copies[FIRST].sequence, self._tracker.status()))
 
     def _news(self, version: int = 0) -> EpochAnswer:
         while self._later and self._later[0][0] <= self.copies.safe(FIRST):
-            self._heard = self._later.popleft()[1]
-        now = self._tracker.heard()
-        stop = now.stop if now.stop >= SIGNALLED else self._heard.stop
-        return EpochAnswer.telling(replace(self._heard, stop=stop, deaths=now.deaths), version)
+            self._status = self._later.popleft()[1]
+        now = self._tracker.status()
+        stop = now.stop if now.stop >= SIGNALLED else self._status.stop
+        return EpochAnswer.telling(replace(self._status, stop=stop, deaths=now.deaths), version)
 
     def bury(self, ranks: frozenset[int]) -> None:
         """Go on without those that are lost."""
@@ -297,7 +296,7 @@ class CopyServer:
             worker, told = self._workers[rank], Worker.of(numbers)
             worker.taken, worker.applied = max(worker.taken, told.taken), told.applied
             worker.waiting = told.waiting
-        self.labours = {rank: Labour.of(numbers) for rank, *numbers in account.about["labours"]}
+        self.labours = {rank: WorkerTotals.of(numbers) for rank, *numbers in account.about["labours"]}
         self.left_out = dict(account.about["left_out"])
         self._working -= self.labours.keys()
         self._epoch = max(self._epoch, account.about["epoch"])

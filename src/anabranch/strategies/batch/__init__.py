@@ -2,7 +2,7 @@
 
 from anabranch.strategies.batch.coordinator import coordinate
 from anabranch.strategies.batch.holder import hold_shard
-from anabranch.strategies.batch.plan import Plan
+from anabranch.strategies.batch.plan import Minimisation
 from anabranch.strategies.batch.worker import work
 
-__all__ = ["Plan", "coordinate", "hold_shard", "work"]
+__all__ = ["Minimisation", "coordinate", "hold_shard", "work"]

@@ -11,21 +11,21 @@ from anabranch.errors import PeerLost, ReceiveTimeout, flag
 from anabranch.optim.batch import Minimiser
 from anabranch.optim.batch.directions import GRADIENT
 from anabranch.optim.batch.minimiser import POINT
-from anabranch.server.batch import Coordinated, Order, OrderKind, Report, ReportKind, Tag
-from anabranch.server.batch.messages import END, SAVE
 from anabranch.server.messages import Final
-from anabranch.server.traffic import Labour, Traffic, added
+from anabranch.server.traffic import Traffic, WorkerTotals, added
 from anabranch.server.transport import FINISHED, SIGNALLED
 from anabranch.strategies.batch.holder import Holder, check_servers
-from anabranch.strategies.batch.plan import Plan
+from anabranch.strategies.batch.messages import END, SAVE, BatchTag, OrderKind, ReportKind, WorkOrder, WorkReport
+from anabranch.strategies.batch.plan import Minimisation
+from anabranch.strategies.batch.vectors import Coordinated
 from anabranch.strategies.own_pace.ending import share_ending
-from anabranch.strategies.own_pace.paces import Paces, Totals
+from anabranch.strategies.own_pace.epochs import Paces, Totals
 from anabranch.strategies.portions import Portions
 from anabranch.strategies.task import Task
 from anabranch.types import Step
 
 
-def coordinate(task: Task, comm: Communicator, colleagues: Communicator, plan: Plan) -> Iterator[Step]:
+def coordinate(task: Task, comm: Communicator, colleagues: Communicator, plan: Minimisation) -> Iterator[Step]:
     """Minimise the mean loss; one `Step` a move."""
     task.optimizer(plan.rule, torch.zeros(0))  # tells the learning rate
     coordinator = _Coordinator(task, comm, colleagues, plan)
@@ -47,7 +47,7 @@ class _Coordinator:
     used: examples, of all evaluations since the task began.
     """
 
-    def __init__(self, task: Task, comm: Communicator, colleagues: Communicator, plan: Plan) -> None:
+    def __init__(self, task: Task, comm: Communicator, colleagues: Communicator, plan: Minimisation) -> None:
         self._task, self._comm, self._colleagues, self._plan = task, comm, colleagues, plan
         self._holder = Holder(task, comm, colleagues, plan)
         self.vectors = Coordinated(comm, plan.owners, self._holder.shard)
@@ -160,16 +160,16 @@ class _Coordinator:
             if number is None:
                 left.append(rank)
             else:
-                self._order(rank, Order(self._kind, self._evaluation, number, self._batch))
+                self._order(rank, WorkOrder(self._kind, self._evaluation, number, self._batch))
         self._idle = [rank for rank in left if rank in self._workers]
 
-    def _hear(self) -> Report | None:
+    def _hear(self) -> WorkReport | None:
         """The next report that a part of a portion has come; None where another one came, or nothing in time."""
         due = self._portions.next_copy(self._idle)
         patience = None if due is None else max(0.0, due - self._comm.clock())
         try:
-            source = self._comm.recv(room := Report.room(), None, Tag.REPORT, patience)
-            report = Report.read(room)
+            source = self._comm.recv(room := WorkReport.room(), None, BatchTag.REPORT, patience)
+            report = WorkReport.read(room)
             match report.kind:
                 case ReportKind.READY:
                     self._totals[source] = Totals(report.examples, report.loss)
@@ -184,9 +184,9 @@ class _Coordinator:
             self._bury(lost)
         return None
 
-    def _order(self, rank: int, order: Order) -> None:
+    def _order(self, rank: int, order: WorkOrder) -> None:
         try:
-            self._comm.send(order.tensor(), rank, Tag.ORDER)
+            self._comm.send(order.tensor(), rank, BatchTag.ORDER)
         except PeerLost as lost:
             self._bury(lost)
 
@@ -197,15 +197,15 @@ class _Coordinator:
             self._workers.discard(rank)
             self._portions.lost(rank)
 
-    def _dismiss(self, rank: int) -> Labour | None:
+    def _dismiss(self, rank: int) -> WorkerTotals | None:
         """End a worker, once it is free; what it has done, if it lives."""
         while rank in self._workers and rank not in self._idle:
             self._hear()
-        self._order(rank, Order(OrderKind.END))
+        self._order(rank, WorkOrder(OrderKind.END))
         try:
             if rank in self._workers:
-                self._comm.recv(room := Labour.room(), rank, Tag.ENDING)
-                return Labour.read(room)
+                self._comm.recv(room := WorkerTotals.room(), rank, BatchTag.ENDING)
+                return WorkerTotals.read(room)
         except PeerLost as lost:
             self._bury(lost)
         return None
@@ -213,21 +213,21 @@ class _Coordinator:
     def _close(self, rank: int, final: Final) -> None:
         """Give a worker the errors and the weights."""
         try:
-            self._comm.send(final.tensor(), rank, Tag.ENDING)
+            self._comm.send(final.tensor(), rank, BatchTag.ENDING)
             if final.epochs:
-                self._comm.send(torch.tensor(self._task.errors, dtype=torch.float64), rank, Tag.ENDING)
-            self._comm.send(self._task.objective.weights, rank, Tag.WEIGHTS)
+                self._comm.send(torch.tensor(self._task.errors, dtype=torch.float64), rank, BatchTag.ENDING)
+            self._comm.send(self._task.objective.weights, rank, BatchTag.WEIGHTS)
         except PeerLost as lost:
             self._bury(lost)
 
     def _bring(self, after: int) -> None:
-        self.vectors.tell(Report(ReportKind.BRING, examples=after))
+        self.vectors.tell(WorkReport(ReportKind.BRING, examples=after))
         self._holder.bring()
 
-    def _report(self, labours: list[Labour]) -> None:
-        labour, crew = added(labours), self._task.shard.size
+    def _report(self, labours: list[WorkerTotals]) -> None:
+        labour, initial_workers = added(labours), self._task.shard.size
         alive = {rank - self._plan.servers for rank in self._workers}
         applied = self._applied
-        dead = sorted(set(range(crew)) - alive)
+        dead = sorted(set(range(initial_workers)) - alive)
         traffic = Traffic(max(labour.computed, applied), max(labour.pushed, applied), applied, dead=dead, labour=labour)
-        self._task.report(traffic.as_json(crew) | {"copied_portions": self._copied})
+        self._task.report(traffic.as_json(initial_workers) | {"copied_portions": self._copied})

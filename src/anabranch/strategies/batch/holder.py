@@ -5,9 +5,9 @@ from torch import Tensor
 
 from anabranch.comm.base import Communicator, Request
 from anabranch.errors import PeerLost
-from anabranch.server.batch import Report, ReportKind, Tag, VectorShard, obey
-from anabranch.server.batch.messages import END, SAVE
-from anabranch.strategies.batch.plan import Plan
+from anabranch.strategies.batch.messages import END, SAVE, BatchTag, ReportKind, WorkReport
+from anabranch.strategies.batch.plan import Minimisation
+from anabranch.strategies.batch.vectors import VectorShard, obey
 from anabranch.strategies.own_pace.ending import share_ending
 from anabranch.strategies.task import Task
 
@@ -25,7 +25,7 @@ class Holder:
         shard: None of a coordinator that holds none.
     """
 
-    def __init__(self, task: Task, comm: Communicator, colleagues: Communicator, plan: Plan) -> None:
+    def __init__(self, task: Task, comm: Communicator, colleagues: Communicator, plan: Minimisation) -> None:
         self._task, self._comm, self._colleagues = task, comm, colleagues
         self._weights = task.objective.weights
         task.keep("weights", self._weights)
@@ -34,14 +34,14 @@ class Holder:
         self.shard = VectorShard(self._weights[own[0].start : own[0].stop]) if own else None
         self._answers: list[Request] = []
 
-    def serve(self, source: int, report: Report) -> bool:
+    def serve(self, source: int, report: WorkReport) -> bool:
         """Answer a worker; whether it has pushed what counts."""
         assert self.shard is not None
         if report.kind == ReportKind.FETCH:
-            self.answer(self.shard.point.clone(), source, Tag.WEIGHTS)
+            self.answer(self.shard.point.clone(), source, BatchTag.WEIGHTS)
             return False
         room = torch.empty_like(self.shard.point)
-        self._comm.recv(room, source, Tag.GRADIENT)
+        self._comm.recv(room, source, BatchTag.GRADIENT)
         self._task.objective.applied(len(room))
         return self.shard.add(report.evaluation, report.portion, room)
 
@@ -60,18 +60,18 @@ class Holder:
             self._colleagues.broadcast(part, root=piece.owner)
 
 
-def hold_shard(task: Task, comm: Communicator, colleagues: Communicator, plan: Plan) -> None:
+def hold_shard(task: Task, comm: Communicator, colleagues: Communicator, plan: Minimisation) -> None:
     """As a server that does not coordinate: do what the coordinator and the workers ask for, until the end."""
     holder = Holder(task, comm, colleagues, plan)
     assert holder.shard is not None
-    report = Report(ReportKind.BEGIN)
+    report = WorkReport(ReportKind.BEGIN)
     while not (report.kind == ReportKind.BRING and report.examples == END):
         try:
-            source = comm.recv(room := Report.room(), None, Tag.REPORT)
-            report = Report.read(room)
+            source = comm.recv(room := WorkReport.room(), None, BatchTag.REPORT)
+            report = WorkReport.read(room)
             if source >= plan.servers:
                 if holder.serve(source, report):
-                    holder.answer(_landed(report).tensor(), 0, Tag.REPORT)
+                    holder.answer(_landed(report).tensor(), 0, BatchTag.REPORT)
             elif report.kind == ReportKind.BRING:
                 holder.bring()
                 if report.examples == SAVE:
@@ -97,8 +97,8 @@ def check_servers(lost: PeerLost, servers: int) -> None:
         raise PeerLost(dead) from lost
 
 
-def _landed(report: Report) -> Report:
-    return Report(ReportKind.LANDED, report.evaluation, report.portion, report.loss, report.examples)
+def _landed(report: WorkReport) -> WorkReport:
+    return WorkReport(ReportKind.LANDED, report.evaluation, report.portion, report.loss, report.examples)
 
 
 def _is_over(request: Request) -> bool:

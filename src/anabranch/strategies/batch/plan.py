@@ -17,7 +17,7 @@ _PORTIONS = 128  # of a batch, where nobody says how large one is
 
 
 @dataclass(frozen=True)
-class Plan:
+class Minimisation:
     """How a cost is minimised.
 
     Attributes:

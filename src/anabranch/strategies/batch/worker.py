@@ -5,18 +5,18 @@ import torch
 from anabranch.comm.base import Communicator, Request
 from anabranch.comm.requests import Every
 from anabranch.seeding import derive_seed
-from anabranch.server.batch import Order, OrderKind, Report, ReportKind, Tag
 from anabranch.server.messages import Final
-from anabranch.server.traffic import Labour
+from anabranch.server.traffic import WorkerTotals
 from anabranch.server.transport import SIGNALLED
-from anabranch.strategies.batch.plan import Plan
+from anabranch.strategies.batch.messages import BatchTag, OrderKind, ReportKind, WorkOrder, WorkReport
+from anabranch.strategies.batch.plan import Minimisation
 from anabranch.strategies.shard import rows_in
 from anabranch.strategies.task import Task
 
 _WARMING = -1  # the batch, for seeds
 
 
-def work(task: Task, comm: Communicator, plan: Plan) -> None:
+def work(task: Task, comm: Communicator, plan: Minimisation) -> None:
     """Compute portions until there is no more to do; then take the weights that were found."""
     worker = _Worker(task, comm, plan)
     while (order := worker.next()).kind != OrderKind.END:
@@ -25,27 +25,27 @@ def work(task: Task, comm: Communicator, plan: Plan) -> None:
 
 
 class _Worker:
-    def __init__(self, task: Task, comm: Communicator, plan: Plan) -> None:
+    def __init__(self, task: Task, comm: Communicator, plan: Minimisation) -> None:
         self._task, self._comm, self._plan = task, comm, plan
         self._weights = task.objective.weights
         self._pieces = plan.pieces(len(self._weights))
-        self._labour, self._began = Labour(), comm.clock()
+        self._labour, self._began = WorkerTotals(), comm.clock()
         self._point, self._batch = 0, (0, plan.portions(task.shard, 0))
         self._spare = torch.zeros_like(self._weights)  # of two, for one may be on its way
         self._found = torch.zeros_like(self._weights)
         task.objective.pieces_of(task.shard.batch_size)  # a portion may be smaller
         self._pushing: Request = Every(())
 
-    def next(self) -> Order:
+    def next(self) -> WorkOrder:
         """Ask, and wait for the answer."""
         labour, stood = self._labour, self._comm.clock()
-        ready = Report(ReportKind.READY, examples=labour.computed, loss=labour.waiting)
-        self._comm.send(ready.tensor(), 0, Tag.REPORT)
-        self._comm.recv(room := Order.room(), 0, Tag.ORDER)
+        ready = WorkReport(ReportKind.READY, examples=labour.computed, loss=labour.waiting)
+        self._comm.send(ready.tensor(), 0, BatchTag.REPORT)
+        self._comm.recv(room := WorkOrder.room(), 0, BatchTag.ORDER)
         labour.waiting += self._comm.clock() - stood
-        return Order.read(room)
+        return WorkOrder.read(room)
 
-    def obey(self, order: Order) -> None:
+    def obey(self, order: WorkOrder) -> None:
         """Compute what is asked for, and push it."""
         if order.evaluation != self._point:
             self._fetch()
@@ -55,19 +55,19 @@ class _Worker:
         else:
             loss, examples = self._compute(order)
         self._labour.computed += examples
-        self._push(Report(ReportKind.PUSH, order.evaluation, order.portion, loss, examples))
+        self._push(WorkReport(ReportKind.PUSH, order.evaluation, order.portion, loss, examples))
 
     def end(self) -> None:
         """Say what was done, and take how the task has ended."""
         self._pushing.wait()
         self._labour.seconds = self._comm.clock() - self._began
-        self._comm.send(self._labour.tensor(), 0, Tag.ENDING)
-        self._comm.recv(room := Final.room(), 0, Tag.ENDING)
+        self._comm.send(self._labour.tensor(), 0, BatchTag.ENDING)
+        self._comm.recv(room := Final.room(), 0, BatchTag.ENDING)
         final = Final.read(room)
         errors = torch.zeros(final.epochs, dtype=torch.float64)
         if final.epochs:
-            self._comm.recv(errors, 0, Tag.ENDING)
-        self._comm.recv(self._weights, 0, Tag.WEIGHTS)
+            self._comm.recv(errors, 0, BatchTag.ENDING)
+        self._comm.recv(self._weights, 0, BatchTag.WEIGHTS)
         self._task.errors[:] = errors.tolist()
         if final.stop > SIGNALLED:
             raise self._task.interrupted(final.stop - SIGNALLED)
@@ -75,14 +75,14 @@ class _Worker:
     def _fetch(self) -> None:
         stood = self._comm.clock()
         for piece in self._pieces:
-            self._comm.send(Report(ReportKind.FETCH).tensor(), piece.owner, Tag.REPORT)
+            self._comm.send(WorkReport(ReportKind.FETCH).tensor(), piece.owner, BatchTag.REPORT)
         for piece in self._pieces:
-            self._comm.recv(self._weights[piece.start : piece.stop], piece.owner, Tag.WEIGHTS)
+            self._comm.recv(self._weights[piece.start : piece.stop], piece.owner, BatchTag.WEIGHTS)
         self._labour.waiting += self._comm.clock() - stood
         self._labour.fetches += 1
         self._labour.fetched_bytes += self._weights.nbytes
 
-    def _compute(self, order: Order) -> tuple[float, int]:
+    def _compute(self, order: WorkOrder) -> tuple[float, int]:
         """The sums of a portion's losses and gradients over its examples; the second one is `_found`."""
         task, shard = self._task, self._task.shard
         if self._batch[0] != order.batch:
@@ -116,14 +116,14 @@ class _Worker:
         self._found.copy_(self._weights)
         return total, examples
 
-    def _push(self, report: Report) -> None:
+    def _push(self, report: WorkReport) -> None:
         stood = self._comm.clock()
         self._pushing.wait()
         self._labour.waiting += self._comm.clock() - stood
         sent: list[Request] = []
         for piece in self._pieces:
-            sent.append(self._comm.isend(report.tensor(), piece.owner, Tag.REPORT))
-            sent.append(self._comm.isend(self._found[piece.start : piece.stop], piece.owner, Tag.GRADIENT))
+            sent.append(self._comm.isend(report.tensor(), piece.owner, BatchTag.REPORT))
+            sent.append(self._comm.isend(self._found[piece.start : piece.stop], piece.owner, BatchTag.GRADIENT))
         self._pushing = Every(sent)
         self._found, self._spare = self._spare, self._found
         self._labour.pushes += 1

@@ -11,16 +11,13 @@ import torch
 from anabranch.comm.base import Communicator
 from anabranch.server.copies.client import CopyClient
 from anabranch.server.copies.server import CopyServer
-from anabranch.server.copies.shard import WEIGHTS, rule_state
-from anabranch.server.copies.snapshot import Snapshot
+from anabranch.server.copies.shard import WEIGHTS, Snapshot, rule_state
 from anabranch.server.encoder import Encoder
 from anabranch.server.partition import Partition, partition
 from anabranch.server.tracker import Worker
-from anabranch.strategies.own_pace.crew import SNAPSHOT, Crew, muster
-from anabranch.strategies.own_pace.epochs import EpochTracker
+from anabranch.strategies.own_pace.epochs import EpochTracker, Paces, Totals
 from anabranch.strategies.own_pace.finish import Desk, Finish
-from anabranch.strategies.own_pace.meeting import together
-from anabranch.strategies.own_pace.paces import Paces, Totals
+from anabranch.strategies.own_pace.meeting import SNAPSHOT, Membership, rendezvous, together
 from anabranch.strategies.own_pace.plan import Plan, Work
 from anabranch.strategies.own_pace.quorum import quorum_of
 from anabranch.strategies.own_pace.worker import worked
@@ -31,45 +28,47 @@ from anabranch.types import Step
 def copied(task: Task, comm: Communicator, plan: Plan, work: Work) -> Iterator[Step]:
     """Run `task`: see `run.py`."""
     task.keep("weights", task.objective.weights)
-    crew = together(comm, lambda alive: muster(task, alive, comm.rank, plan))
+    members = together(comm, lambda alive: rendezvous(task, alive, comm.rank, plan))
     w = task.objective.weights
-    shards = partition(len(w), crew.servers, plan.hosting.placing, w.element_size())
-    if crew.comm.rank < crew.servers:
-        yield from _Server(task, comm, plan, crew, shards).serve()
+    shards = partition(len(w), members.servers, plan.hosting.placing, w.element_size())
+    if members.comm.rank < members.servers:
+        yield from _Server(task, comm, plan, members, shards).serve()
     else:
-        yield from _work(task, comm, plan, crew, shards, work)
+        yield from _work(task, comm, plan, members, shards, work)
 
 
-def _work(task: Task, comm: Communicator, plan: Plan, crew: Crew, shards: Partition, work: Work) -> Iterator[Step]:
+def _work(
+    task: Task, comm: Communicator, plan: Plan, members: Membership, shards: Partition, work: Work
+) -> Iterator[Step]:
     objective = task.objective
-    encoder = Encoder(plan.codec(objective.weights), objective.applied, plan.push, crew.unsent)
+    encoder = Encoder(plan.codec(objective.weights), objective.applied, plan.push, members.unsent)
     count = len(shards.pieces)
-    client = CopyClient(crew.comm, shards, plan.hosting.copies, objective.buffers(), encoder)
+    client = CopyClient(members.comm, shards, plan.hosting.copies, objective.buffers(), encoder)
     replica = yield from worked(
-        task, crew.comm, plan, work, client, servers=crew.servers, shards=count, neighbours=crew.neighbours
+        task, members.comm, plan, work, client, servers=members.servers, shards=count, neighbours=members.neighbours
     )
     encoder.price(1)  # as checkpoints have it
     client.farewell(replica.labour, replica.left_out)
     replica.close()
-    Finish(task, crew, shards, plan.hosting.copies).run(comm)
+    Finish(task, members, shards, plan.hosting.copies).run(comm)
 
 
 class _Server:
     """One server's part of a task."""
 
-    def __init__(self, task: Task, comm: Communicator, plan: Plan, crew: Crew, shards: Partition) -> None:
-        self._task, self._comm, self._plan, self._crew, self._shards = task, comm, plan, crew, shards
-        workers = {rank: Worker(number) for rank, number in enumerate(crew.numbers) if number >= 0}
+    def __init__(self, task: Task, comm: Communicator, plan: Plan, members: Membership, shards: Partition) -> None:
+        self._task, self._comm, self._plan, self._members, self._shards = task, comm, plan, members, shards
+        workers = {rank: Worker(number) for rank, number in enumerate(members.numbers) if number >= 0}
         self._workers, self._paces = list(workers.values()), Paces(comm.clock)
         task.optimizer(plan.rule, torch.zeros(0))  # tells the learning rate
         gone = frozenset(range(task.shard.size)) - {worker.number for worker in self._workers}
         quorum = quorum_of(plan.quorum, self._workers, task.shard, reassign=plan.hosting.reassign)
         self._tracker = EpochTracker(task, self._rest, gone, quorum)
-        self._tracker.succeed(crew.account | {"dead": sorted(gone)})
+        self._tracker.succeed(members.account | {"dead": sorted(gone)})
         task.advance(task.epoch)
         objective = task.objective
         self._server = CopyServer(
-            crew.comm,
+            members.comm,
             shards,
             plan.hosting.copies,
             objective.weights,
@@ -82,14 +81,14 @@ class _Server:
             plan.codec(objective.weights),
             min(task.epoch, task.stopping.limit - 1),
         )
-        self._server.copies.resume(crew.snapshot)
+        self._server.copies.resume(members.snapshot)
 
     def serve(self) -> Iterator[Step]:
         """Serve until all workers have ended; then give everybody the weights."""
         for examples, loss in self._server.serve():
             yield self._task.tally(loss / examples, examples)
         desk = Desk(self._server, self._tracker)
-        Finish(self._task, self._crew, self._shards, self._plan.hosting.copies, desk).run(self._comm)
+        Finish(self._task, self._members, self._shards, self._plan.hosting.copies, desk).run(self._comm)
 
     def _rest(self, conclude: Callable[[], None], epochs: int, save: bool) -> None:
         """As the first server: bring the weights together, conclude the epochs that end, and save if it is time."""

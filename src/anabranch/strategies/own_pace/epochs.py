@@ -5,14 +5,17 @@ slow one (Dean et al. 2012 divide the data likewise, and count what all replicas
 `quorum.py`.
 """
 
-from collections.abc import Callable, Iterable
+import time
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass
 from typing import Any
 
 import torch
 
 from anabranch.server.tracker import TaskTracker, Worker
-from anabranch.server.traffic import Labour, Traffic, added
-from anabranch.server.transport import FINISHED, SIGNALLED, Heard
+from anabranch.server.traffic import Traffic, WorkerTotals, added
+from anabranch.server.transport import FINISHED, SIGNALLED, TaskStatus
+from anabranch.strategies.monitor import Throughput
 from anabranch.strategies.own_pace.quorum import LEFT_OUT, Quorum
 from anabranch.strategies.task import Task
 
@@ -32,7 +35,7 @@ class EpochTracker(TaskTracker):
         quorum: ends the epochs in place of the count of examples.
 
     Attributes:
-        stop: as `Heard`'s.
+        stop: as `TaskStatus`'s.
         used: examples in the pushes that this server has applied.
         lost: examples that workers had begun and not pushed when they died.
         begun_by_dead: examples that workers which died had begun.
@@ -55,9 +58,9 @@ class EpochTracker(TaskTracker):
         """Examples that all workers have used, and the sum of their losses."""
         return int(self._counts[0]), float(self._counts[1])
 
-    def heard(self) -> Heard:
+    def status(self) -> TaskStatus:
         """How the task stands."""
-        return Heard(int(self._counts[0]), self.stop, len(self.dead), self._task.epoch)
+        return TaskStatus(int(self._counts[0]), self.stop, len(self.dead), self._task.epoch)
 
     def applied(self, examples: int, loss: float) -> None:
         """So many more examples were used, with so great a sum of losses."""
@@ -100,7 +103,7 @@ class EpochTracker(TaskTracker):
         self.begun_by_dead += worker.taken
         self.applied_of_dead += worker.applied
 
-    def traffic(self, labours: Iterable[Labour], left_out: int) -> Traffic:
+    def traffic(self, labours: Iterable[WorkerTotals], left_out: int) -> Traffic:
         """What all came to, the living by their own words; they have `left_out` so many examples."""
         labour = added(labours)
         return Traffic(
@@ -147,3 +150,49 @@ class EpochTracker(TaskTracker):
                     self.stop = FINISHED
 
         self._rest(conclude, epochs, due)
+
+
+@dataclass(frozen=True)
+class Totals:
+    """Of one worker, since the task began.
+
+    Attributes:
+        examples: that it has used.
+        waiting: seconds in which it stood still for a fetch or a push.
+    """
+
+    examples: int
+    waiting: float
+
+
+class Paces:
+    """Differences between totals.
+
+    Args:
+        clock: of the world, in seconds. Where it stands still real seconds are taken, and nothing is known of waiting.
+    """
+
+    def __init__(self, clock: Callable[[], float]) -> None:
+        self._clock, self._at, self._real = clock, clock(), time.monotonic()
+        self._before: dict[int, Totals] = {}
+        self._ages = self._pushes = 0
+
+    def since(self, totals: Mapping[int, Totals]) -> list[Throughput]:
+        """What each worker, by its number, did since the last call."""
+        at, real = self._clock(), time.monotonic()
+        told, by_clock = at - self._at, at > self._at
+        seconds = told if by_clock else real - self._real
+        self._at, self._real = at, real
+        found = []
+        for number, now in sorted(totals.items()):
+            before = self._before.get(number, Totals(0, 0.0))
+            waiting = min(max(now.waiting - before.waiting, 0.0), seconds) if by_clock else None
+            found.append(Throughput(number, now.examples - before.examples, seconds - (waiting or 0.0), waiting))
+        self._before = dict(totals)
+        return found
+
+    def staleness(self, ages: int, pushes: int) -> float | None:
+        """Mean age of the pushes since the last call; so far there were `pushes`, with so great a sum of `ages`."""
+        older, more = ages - self._ages, pushes - self._pushes
+        self._ages, self._pushes = ages, pushes
+        return older / more if more else None

@@ -13,16 +13,14 @@ from anabranch.comm.tensors import share_text
 from anabranch.server.copies.holders import AllCopiesLost, holders
 from anabranch.server.copies.messages import Parcel
 from anabranch.server.copies.server import CopyServer
-from anabranch.server.copies.snapshot import Snapshot
+from anabranch.server.copies.shard import Snapshot
 from anabranch.server.messages import Tag
 from anabranch.server.outbox import Outbox
 from anabranch.server.partition import Partition
 from anabranch.server.transport import SIGNALLED
-from anabranch.strategies.own_pace.crew import SNAPSHOT, Crew
-from anabranch.strategies.own_pace.ending import without_workers
+from anabranch.strategies.own_pace.ending import handed_in, keep_unsent, without_workers
 from anabranch.strategies.own_pace.epochs import EpochTracker
-from anabranch.strategies.own_pace.meeting import together
-from anabranch.strategies.own_pace.unsent import handed_in, keep_unsent
+from anabranch.strategies.own_pace.meeting import SNAPSHOT, Membership, together
 from anabranch.strategies.task import Task
 
 
@@ -40,20 +38,20 @@ class Finish:
 
     Args:
         task: that ends.
-        crew: that began it.
+        members: that began it.
         shards: how the parameters are cut.
         copies: of each shard.
         desk: of a server; None of a worker.
     """
 
     task: Task
-    crew: Crew
+    members: Membership
     shards: Partition
     copies: int
     desk: Desk | None = None
 
     def run(self, comm: Communicator) -> None:
-        """Meet with the survivors of `comm`, which has all that the crew had.
+        """Meet with the survivors of `comm`, which has all who were members.
 
         Raises:
             Interrupted: a signal came; a checkpoint was written.
@@ -73,7 +71,7 @@ class Finish:
 
         task.succeed(json.loads(together(comm, conclude)))
         if not ending["workers"]:
-            raise without_workers(task, range(self.crew.servers, self.crew.comm.size))
+            raise without_workers(task, range(self.members.servers, self.members.comm.size))
         if ending["stop"] > SIGNALLED:
             raise task.interrupted(ending["stop"] - SIGNALLED)
 
@@ -87,19 +85,19 @@ class Finish:
     def _share(self, alive: Communicator) -> dict[str, Any]:
         """Give everybody the weights; what the first rank tells of the ending. Collective."""
         ranks = torch.zeros(alive.size, dtype=torch.int64)
-        alive.allgather(torch.tensor([self.crew.comm.rank]), ranks)
+        alive.allgather(torch.tensor([self.members.comm.rank]), ranks)
         present: list[int] = ranks.tolist()
-        dead = frozenset(range(self.crew.comm.size)) - set(present)
-        if min(present) >= self.crew.servers:
-            raise AllCopiesLost(range(self.crew.servers))
+        dead = frozenset(range(self.members.comm.size)) - set(present)
+        if min(present) >= self.members.servers:
+            raise AllCopiesLost(range(self.members.servers))
         if self.desk:
             self.desk.server.bury(dead)
-        led = [holders(piece, self.crew.servers, self.copies, dead)[0] for piece in self.shards.pieces]
+        led = [holders(piece, self.members.servers, self.copies, dead)[0] for piece in self.shards.pieces]
         snapshot = self._bring(alive, [present.index(server) for server in led])
-        if self.crew.unsent is not None:
-            workers = [place for place, rank in enumerate(present) if rank >= self.crew.servers]
-            keep_unsent(self.task, handed_in(alive, workers, self.crew.unsent))
-        mine = [number for number, server in enumerate(led) if server == self.crew.comm.rank]
+        if self.members.unsent is not None:
+            workers = [place for place, rank in enumerate(present) if rank >= self.members.servers]
+            keep_unsent(self.task, handed_in(alive, workers, self.members.unsent))
+        mine = [number for number, server in enumerate(led) if server == self.members.comm.rank]
         own = self.desk.server.staleness(mine) if self.desk else Counter[int]()
         told = cast(list[list[tuple[int, int]]] | None, alive.gather([[age, times] for age, times in own.items()]))
         if told is None:
@@ -131,7 +129,7 @@ class Finish:
         assert self.desk is not None
         tracker, server = self.desk.tracker, self.desk.server
         traffic = tracker.traffic(server.labours.values(), sum(server.left_out.values()))
-        traffic.dead_servers = [self.crew.names[rank] for rank in sorted(dead) if rank < self.crew.servers]
+        traffic.dead_servers = [self.members.names[rank] for rank in sorted(dead) if rank < self.members.servers]
         for histogram in staleness:
             traffic.staleness.update(Counter(dict(histogram)))
         return {

@@ -31,7 +31,7 @@ def check_replicas(workers: int, hosting: Hosting) -> None:
         )
 
 
-def find_neighbours(comm: Communicator, servers: int, most: int, crew: int) -> Communicator | None:
+def find_neighbours(comm: Communicator, servers: int, most: int, initial_workers: int) -> Communicator | None:
     """The workers of this rank's replica; None for a server, and for a worker that has one to itself. Collective.
 
     A replica has `most` workers. Those that are left over on a node share one, too.
@@ -40,7 +40,7 @@ def find_neighbours(comm: Communicator, servers: int, most: int, crew: int) -> C
         comm: all that live, the servers first.
         servers: how many serve.
         most: workers of a replica.
-        crew: how many workers there were at first.
+        initial_workers: how many workers there were at first.
 
     Raises:
         Unsupported: no two workers share memory.
@@ -54,7 +54,7 @@ def find_neighbours(comm: Communicator, servers: int, most: int, crew: int) -> C
     size = neighbours.size if neighbours else 0
     sizes = torch.zeros(comm.size, dtype=torch.int64)
     comm.allgather(torch.tensor([size]), sizes)
-    if comm.size == servers + crew:  # where some have died others may well be left alone
+    if comm.size == servers + initial_workers:  # where some have died others may well be left alone
         _check_sizes(sizes[servers:], most, tells=comm.rank == 0)
     return neighbours if size > 1 else None
 

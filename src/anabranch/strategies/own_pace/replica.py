@@ -11,10 +11,10 @@ from anabranch.comm.abilities import virtual_time
 from anabranch.comm.base import Communicator, Request
 from anabranch.errors import PeerLost, UsageError
 from anabranch.optim import clip
-from anabranch.server.traffic import Labour
-from anabranch.server.transport import SIGNALLED, Fetch, Note, Transport
+from anabranch.server.traffic import WorkerTotals
+from anabranch.server.transport import SIGNALLED, Fetch, PushInfo, Transport
 from anabranch.server.vectors import GRADIENTS, Push
-from anabranch.strategies.own_pace.passes import Passes
+from anabranch.strategies.own_pace.quorum import Passes
 from anabranch.strategies.own_pace.unpushed import Unpushed
 from anabranch.strategies.task import Task
 from anabranch.types import Batch, Step
@@ -58,7 +58,7 @@ class Replica:
         clip_norm: float | None = None,
         await_end: Callable[[int], Request] | None = None,
     ) -> None:
-        self.weights, self.labour = task.objective.weights, Labour()
+        self.weights, self.labour = task.objective.weights, WorkerTotals()
         self.parameters = self.weights
         self._task, self._way, self._comm, self._workers = task, way, comm, workers
         self._clock, self._overlap, self._adopt = comm.clock, overlap, adopt
@@ -71,7 +71,7 @@ class Replica:
         self._fetching: Fetch | None = None
         self._asked = 0.0  # when that began
         self._pushing: Request | None = None
-        self._note, self._taken, self._deaths = Note(), 0, 0
+        self._note, self._taken, self._deaths = PushInfo(), 0, 0
         self._told = 0.0  # of the seconds in which it has waited
         self._began = comm.clock()
         self._budget: float = task.shard.total * task.stopping.limit
@@ -83,8 +83,8 @@ class Replica:
     @property
     def epoch(self) -> int:
         """Of all workers together, counted from 0."""
-        heard = self._way.heard
-        epoch = heard.epoch if self._passes else heard.examples // self._task.shard.total
+        status = self._way.status
+        epoch = status.epoch if self._passes else status.examples // self._task.shard.total
         return min(epoch, self._task.stopping.limit - 1)
 
     @property
@@ -115,11 +115,11 @@ class Replica:
             self._began = self._clock()
         alone = warm_start if leads else 0
         for number, batch in self._passes.batches(alone) if self._passes else enumerate(self._task.passes()):
-            heard = self._way.heard
-            if cold and leads and heard.examples >= warm_start:
+            status = self._way.status
+            if cold and leads and status.examples >= warm_start:
                 self._say_go()
                 cold = False
-            if heard.stop or heard.examples + self._note.examples >= self._budget:
+            if status.stop or status.examples + self._note.examples >= self._budget:
                 break
             self._taken += len(batch)
             yield number, batch
@@ -142,7 +142,7 @@ class Replica:
         """Account for a gradient that was computed."""
         self.labour.computed += len(batch)
         self._base = self._versions
-        self._note = Note(self._note.examples + len(batch), self._note.loss + loss * len(batch))
+        self._note = PushInfo(self._note.examples + len(batch), self._note.loss + loss * len(batch))
         return self._task.step(loss, batch)
 
     def fetch(self, into: Tensor | None = None) -> None:
@@ -182,7 +182,7 @@ class Replica:
         self.labour.pushed += self._note.examples
         note = replace(self._note, waiting=self.labour.waiting - self._told, worth=worth)
         self._pushing = self._way.start_push(x, self._base, note, self._factors.take() if self._factors else ())
-        self._note, self._told = Note(), self.labour.waiting
+        self._note, self._told = PushInfo(), self.labour.waiting
         if not self._overlap:
             self._wait(self._pushing)
         back, self._spare = self._spare, x
@@ -261,6 +261,6 @@ class Replica:
     def _listen(self) -> None:
         if signal_number := self._task.signal():
             self._way.wish(SIGNALLED + signal_number)
-        if self._adopt is not None and self._way.heard.deaths != self._deaths:
-            self._deaths = self._way.heard.deaths
+        if self._adopt is not None and self._way.status.deaths != self._deaths:
+            self._deaths = self._way.status.deaths
             self._adopt()

@@ -14,19 +14,17 @@ from anabranch.comm.base import Communicator, Feature, Json
 from anabranch.errors import PeerLost
 from anabranch.server.client import Client
 from anabranch.server.encoder import Encoder
-from anabranch.server.messages import Answer, Ask, EpochAnswer, Final, Kind
+from anabranch.server.messages import Answer, EpochAnswer, Final, Kind, RequestHeader
 from anabranch.server.partition import Partition, partition
 from anabranch.server.shard_server import ShardServer
 from anabranch.server.store import ShardStore
 from anabranch.server.tracker import TaskTracker, Worker
 from anabranch.server.transport import SIGNALLED
-from anabranch.strategies.own_pace.ending import share_ending, without_workers
-from anabranch.strategies.own_pace.epochs import EpochTracker
+from anabranch.strategies.own_pace.ending import handed_back, keep_unsent, share_ending, without_workers
+from anabranch.strategies.own_pace.epochs import EpochTracker, Paces, Totals
 from anabranch.strategies.own_pace.neighbours import find_neighbours
-from anabranch.strategies.own_pace.paces import Paces, Totals
 from anabranch.strategies.own_pace.plan import Plan, Work
 from anabranch.strategies.own_pace.quorum import quorum_of
-from anabranch.strategies.own_pace.unsent import handed_back, keep_unsent
 from anabranch.strategies.own_pace.worker import worked
 from anabranch.strategies.task import Task
 from anabranch.types import Step
@@ -109,7 +107,7 @@ class _ServerPart:
         workers: dict[int, Worker],
     ) -> None:
         self._task, self._comm, self._colleagues, self._shards = task, comm, colleagues, shards
-        self._crew, self._workers, self._paces = task.shard.size, list(workers.values()), Paces(comm.clock)
+        self._initial_workers, self._workers, self._paces = task.shard.size, list(workers.values()), Paces(comm.clock)
         task.optimizer(plan.rule, torch.zeros(0))  # tells the learning rate
         self._store = ShardStore(
             shards.of(comm.rank),
@@ -119,7 +117,7 @@ class _ServerPart:
         )
         task.keep("shelf", self._store.memory)  # as checkpoints call it
         task.advance(task.epoch)
-        gone = frozenset(range(self._crew)) - {worker.number for worker in workers.values()}
+        gone = frozenset(range(self._initial_workers)) - {worker.number for worker in workers.values()}
         quorum = quorum_of(plan.quorum, self._workers, task.shard, reassign=plan.hosting.reassign)
         self._tracker = EpochTracker(task, self._rest, gone, quorum) if comm.rank == 0 else None
         self._server = ShardServer(
@@ -127,7 +125,7 @@ class _ServerPart:
             shards,
             self._store,
             workers,
-            self._crew,
+            self._initial_workers,
             self._tracker or TaskTracker(),
             task.objective.applied,
             self._join,
@@ -167,7 +165,7 @@ class _ServerPart:
         ages = sum(age * times for age, times in self._store.staleness.items())
         self._task.tell(self._paces.since(totals), self._paces.staleness(ages, self._store.staleness.total()))
 
-    def _join(self, ask: Ask) -> None:
+    def _join(self, ask: RequestHeader) -> None:
         """As another server: the same."""
         self._bring()
         self._task.advance(ask.version)
@@ -190,7 +188,7 @@ class _ServerPart:
             traffic = self._tracker.traffic(self._server.labours, self._server.left_out)
             for histogram in histograms:
                 traffic.staleness.update(Counter(dict(histogram)))
-            self._task.report(traffic.as_json(self._crew))
+            self._task.report(traffic.as_json(self._initial_workers))
 
     def _close(self) -> int:
         """Let everybody know how the task has ended; the number of the signal that did it, or 0."""
@@ -198,7 +196,9 @@ class _ServerPart:
         errors = self._task.errors
         self._server.dismiss(Final(stop, len(errors)), errors)
         if self._tracker and not self._server.labours:
-            raise without_workers(self._task, range(self._colleagues.size, self._colleagues.size + self._crew))
+            raise without_workers(
+                self._task, range(self._colleagues.size, self._colleagues.size + self._initial_workers)
+            )
         return max(stop - SIGNALLED, 0)
 
 

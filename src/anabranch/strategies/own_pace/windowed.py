@@ -14,13 +14,12 @@ from torch import Tensor
 from anabranch.comm.base import Communicator, Json
 from anabranch.server.onesided import OneSided, opened
 from anabranch.server.partition import partition
-from anabranch.server.traffic import Labour, gathered
+from anabranch.server.traffic import WorkerTotals, gathered
 from anabranch.server.transport import SIGNALLED
 from anabranch.server.update import Descend
 from anabranch.strategies.judged import lent
 from anabranch.strategies.own_pace.ending import share_ending
-from anabranch.strategies.own_pace.epochs import EpochTracker
-from anabranch.strategies.own_pace.paces import Paces, Totals
+from anabranch.strategies.own_pace.epochs import EpochTracker, Paces, Totals
 from anabranch.strategies.own_pace.plan import Plan, Work
 from anabranch.strategies.own_pace.replica import Replica
 from anabranch.strategies.task import Task
@@ -98,7 +97,9 @@ def _agree(
     return int(used[0]), float(used[1])
 
 
-def _end(task: Task, comm: Communicator, tracker: EpochTracker | None, labour: Labour, staleness: Counter[int]) -> None:
+def _end(
+    task: Task, comm: Communicator, tracker: EpochTracker | None, labour: WorkerTotals, staleness: Counter[int]
+) -> None:
     """Bring the traffic of all together, save, and agree on how the task has ended."""
     task.check_finite()
     record: Json = {
@@ -110,7 +111,7 @@ def _end(task: Task, comm: Communicator, tracker: EpochTracker | None, labour: L
     signal_number = 0
     if tracker and records is not None:
         traffic = gathered(
-            (Labour.of(each["labour"]) for each in records),
+            (WorkerTotals.of(each["labour"]) for each in records),
             (Counter(dict(each["staleness"])) for each in records),
         )
         task.report(traffic.as_json(comm.size))

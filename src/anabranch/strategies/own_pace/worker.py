@@ -48,10 +48,10 @@ def worked(
         shards: likewise.
         neighbours: the workers with which this one shares its replica, if it does.
     """
-    crew = task.shard.size
+    initial_workers = task.shard.size
 
     def adopt() -> None:
-        task.shard = task.shard.adopting(way.roster(crew))
+        task.shard = task.shard.adopting(way.roster(initial_workers))
 
     make = Replica if neighbours is None else partial(SharedReplica, neighbours)
     replica = make(

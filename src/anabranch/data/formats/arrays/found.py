@@ -7,9 +7,7 @@ from pathlib import Path
 
 import numpy as np
 
-from anabranch.data.formats.arrays.beside import Header, beside
-from anabranch.data.formats.arrays.choice import NO_LABELS, choose
-from anabranch.data.formats.arrays.column import doubtful_column, is_column, parted
+from anabranch.data.formats.arrays.choice import NO_LABELS, choose, doubtful_column, is_column, parted
 from anabranch.data.formats.arrays.layout import (
     channels_first,
     doubtful_layout,
@@ -18,9 +16,9 @@ from anabranch.data.formats.arrays.layout import (
     unbatched,
 )
 from anabranch.data.formats.arrays.names import meaning, never_guessed
+from anabranch.data.formats.arrays.sidecars import Header, beside
 from anabranch.data.formats.arrays.stored import Arrays, Stored, fetch
-from anabranch.data.formats.content import Content
-from anabranch.data.formats.earlier import is_earlier
+from anabranch.data.formats.content import Content, is_earlier
 from anabranch.data.tensors import Array
 from anabranch.errors import DataError
 

@@ -7,9 +7,8 @@ import numpy as np
 
 from anabranch.data.formats.arrays.found import content_of
 from anabranch.data.formats.arrays.stored import Arrays, Stored, header, of_matlab, reading
-from anabranch.data.formats.content import Content
-from anabranch.data.formats.earlier import is_earlier
-from anabranch.data.progress import told
+from anabranch.data.formats.content import Content, is_earlier
+from anabranch.data.progress import with_progress
 from anabranch.data.tensors import Array
 from anabranch.errors import UsageError
 
@@ -95,7 +94,7 @@ def _values(item: "h5py.Dataset", path: Path) -> Array:
     rows = max(1, _BLOCK * len(array) // array.nbytes)
     if item.chunks:
         rows = -(-rows // item.chunks[0]) * item.chunks[0]
-    for start in told(range(0, len(array), rows), -(-len(array) // rows), f"reading {path.name}"):
+    for start in with_progress(range(0, len(array), rows), -(-len(array) // rows), f"reading {path.name}"):
         block = np.s_[start : min(start + rows, len(array))]
         item.read_direct(array, block, block)
     return array

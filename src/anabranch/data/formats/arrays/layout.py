@@ -4,7 +4,7 @@ from pathlib import Path
 
 import numpy as np
 
-from anabranch.data.formats.earlier import is_earlier
+from anabranch.data.formats.content import is_earlier
 from anabranch.data.ranges import is_square
 from anabranch.data.tensors import Array
 from anabranch.errors import DataError

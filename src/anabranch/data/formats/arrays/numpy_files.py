@@ -12,7 +12,7 @@ import numpy as np
 from anabranch.data.formats.arrays.found import content_of, with_others
 from anabranch.data.formats.arrays.stored import Arrays, Stored, header, reading
 from anabranch.data.formats.content import Content
-from anabranch.data.progress import told
+from anabranch.data.progress import with_progress
 from anabranch.data.tensors import Array
 from anabranch.errors import DataError
 
@@ -85,7 +85,7 @@ def _values(file: IO[bytes], shape: tuple[int, ...], fortran: bool, dtype: np.dt
     """The values after the header, read block by block into their place: there is no second copy."""
     array: Array = np.empty(shape, dtype, order="F" if fortran else "C")
     room: Array = array.reshape(-1, order="A").view(np.uint8) if array.nbytes else np.empty(0, np.uint8)
-    for start in told(range(0, len(room), _BLOCK), -(-len(room) // _BLOCK), what):
+    for start in with_progress(range(0, len(room), _BLOCK), -(-len(room) // _BLOCK), what):
         block = file.read(min(_BLOCK, len(room) - start))
         if len(block) < min(_BLOCK, len(room) - start):
             raise EOFError("it ends too early")

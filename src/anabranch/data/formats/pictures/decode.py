@@ -13,8 +13,8 @@ from typing import NamedTuple
 import numpy as np
 from PIL import Image, ImageOps, UnidentifiedImageError
 
-from anabranch.data.formats.earlier import is_earlier
-from anabranch.data.progress import told
+from anabranch.data.formats.content import is_earlier
+from anabranch.data.progress import with_progress
 from anabranch.data.tensors import Array
 from anabranch.errors import AnabranchError, DataError, UsageError
 from anabranch.system.launch import cores
@@ -48,7 +48,7 @@ def read_pictures(files: Sequence[Path], folder: Path) -> tuple[Array, list[str]
     """
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # Pillow's, of damage to what is not used here
-        heads = [_head(file) for file in told(files, len(files), "looking at pictures")]
+        heads = [_head(file) for file in with_progress(files, len(files), "looking at pictures")]
         size, channels = heads[0].size, 1 if all(head.grey for head in heads) else 3
         if (other := next((index for index, head in enumerate(heads) if head.size != size), None)) is not None:
             raise _different([head.size for head in heads], files, other, folder)
@@ -67,7 +67,7 @@ def read_pictures(files: Sequence[Path], folder: Path) -> tuple[Array, list[str]
             with ThreadPoolExecutor(cores()) as pool:
                 spread = pool.map if size[0] * size[1] > _THREADED_ABOVE else map
                 every = spread(partial(decode, behind=behind), range(len(files)))
-                for _ in told(every, len(files), "reading pictures"):
+                for _ in with_progress(every, len(files), "reading pictures"):
                     pass
 
         notes = []

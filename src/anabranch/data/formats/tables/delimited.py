@@ -12,13 +12,13 @@ import numpy as np
 import pandas as pd
 
 from anabranch.data.formats.content import Content, Header, Learnt, TableReader
-from anabranch.data.formats.tables.beside import content
 from anabranch.data.formats.tables.detection import detect
-from anabranch.data.formats.tables.layout import Layout, lines_of, records, trimmed
+from anabranch.data.formats.tables.label_file import content
+from anabranch.data.formats.tables.layout import TableLayout, lines_of, records, trimmed
 from anabranch.data.formats.tables.table import Table, shrunk
 from anabranch.data.formats.tables.text import BLOCK, LEGACY, blocks, encoding_of, reading, uncompressed
 from anabranch.data.origin import Origin
-from anabranch.data.progress import told
+from anabranch.data.progress import with_progress
 from anabranch.data.tensors import Array
 from anabranch.errors import DataError
 from anabranch.wording import counted
@@ -38,7 +38,7 @@ def read_table(
     labels: str | None = None,
     learnt: Learnt | None = None,
     /,
-    detect: Callable[[str], Layout] = detect,
+    detect: Callable[[str], TableLayout] = detect,
 ) -> Content:
     """Features and labels of a table of text, which may be compressed with gzip, bzip2, xz or zip.
 
@@ -143,7 +143,7 @@ def _head(text: Iterator[str]) -> list[str]:
 class _Written:
     """A table as it is written in a file."""
 
-    def __init__(self, path: Path, encoding: str, detect: Callable[[str], Layout]) -> None:
+    def __init__(self, path: Path, encoding: str, detect: Callable[[str], TableLayout]) -> None:
         self._path, self._encoding = path, encoding
         with uncompressed(path) as file:
             lines = _head(blocks(file, encoding, path))
@@ -224,7 +224,7 @@ class _Written:
                     chunksize=max(_ROWS, _PIECE // self._line),
                     **{**_EXACT, **options},
                 )
-                for piece in told(pieces, -(-size // _PIECE), f"reading {self._path.name}"):
+                for piece in with_progress(pieces, -(-size // _PIECE), f"reading {self._path.name}"):
                     piece = piece.copy()  # columns of one type lie together then, and are found at once
                     beyond = piece[range(layout.width, layout.cells + 1)]
                     if (long := (beyond != "").any(axis=1)).any():

@@ -18,7 +18,7 @@ from anabranch.data.formats.tables.header import (
     names_in_comment,
     names_of_another_length,
 )
-from anabranch.data.formats.tables.layout import BLANKS, SEPARATORS, Layout, lines_of, records, trimmed
+from anabranch.data.formats.tables.layout import BLANKS, SEPARATORS, TableLayout, lines_of, records, trimmed
 from anabranch.data.formats.tables.numerals import any_number, decimal_signs, is_date, is_missing
 
 _EXCEL = re.compile(r'"?sep=(.)"?[;,\t]*\n', re.IGNORECASE)
@@ -34,7 +34,7 @@ _BETTER = 1.02  # a separator that comes later must explain so much more
 class _Reading:
     """A table by one separator and quotation mark, as far as it explains the lines."""
 
-    layout: Layout
+    layout: TableLayout
     rows: tuple[list[str], ...] = ()
     score: float = 0.0
 
@@ -43,7 +43,7 @@ class _Reading:
         return sum(any_number(cell) is not None for cells in self.rows for cell in cells)
 
 
-def detect(text: str, header: Header | None = None) -> Layout:
+def detect(text: str, header: Header | None = None) -> TableLayout:
     """How the table is written whose first lines these are; `header` says whether it has names, if that is known."""
     lines, names, quote = lines_of(text), tuple[str, ...](), '"'
     if arff := _ARFF.search(text):
@@ -53,9 +53,9 @@ def detect(text: str, header: Header | None = None) -> Layout:
     first = next((at for at, line in enumerate(lines) if line.strip()), 0)
     if marked := _EXCEL.fullmatch(lines[first]) if lines else None:
         lines[first] = "\n"
-    best = _Reading(Layout(quote=quote, before=len(lines)))
+    best = _Reading(TableLayout(quote=quote, before=len(lines)))
     separators = [marked[1].replace(" ", BLANKS)] if marked else SEPARATORS
-    readings = [_explained(lines, Layout(separator, quote), "no" if arff else header) for separator in separators]
+    readings = [_explained(lines, TableLayout(separator, quote), "no" if arff else header) for separator in separators]
     tabbed = next((one for one in readings if one.layout.separator == "\t" and one.layout.width > 1), None)
     if tabbed and not marked and readings[-1].numbers <= tabbed.numbers > 0:
         readings.pop()  # blanks would part the words of its cells, and no more
@@ -79,7 +79,7 @@ def _rivals(best: _Reading, readings: Sequence[_Reading]) -> Iterator[str]:
             )
 
 
-def _explained(lines: list[str], layout: Layout, header: Header | None) -> _Reading:
+def _explained(lines: list[str], layout: TableLayout, header: Header | None) -> _Reading:
     """The most complete reading with this separator."""
     found = list(islice(records(lines, layout.separator, layout.quote), _ENOUGH))
     width, ragged = _width([cells for _, cells in found])

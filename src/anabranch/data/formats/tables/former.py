@@ -13,7 +13,7 @@ from pathlib import Path
 from anabranch.data.formats.content import Content, Learnt
 from anabranch.data.formats.tables import delimited
 from anabranch.data.formats.tables.header import counts_columns
-from anabranch.data.formats.tables.layout import BLANKS, Layout, lines_of, records, trimmed
+from anabranch.data.formats.tables.layout import BLANKS, TableLayout, lines_of, records, trimmed
 from anabranch.data.formats.tables.numerals import decimal_signs, is_missing, is_number
 
 _SEPARATORS = ("\t", ";", ",", "|", BLANKS)
@@ -30,7 +30,7 @@ def read_table(path: Path, labels: str | None = None, learnt: Learnt | None = No
 
 
 @dataclass(frozen=True)
-class _FormerLayout(Layout):
+class _FormerLayout(TableLayout):
     """One whose comments are known by their first sign alone."""
 
     def rows_of(self, blocks: Iterable[str], passed: list[str]) -> Iterator[str]:  # noqa: ARG002 - nobody was told
@@ -49,7 +49,7 @@ def _without_comments(text: str, separator: str) -> str:
     return "\n".join(["" if line[:1] in begins and idle.fullmatch(line) else line for line in lines])
 
 
-def detect(text: str) -> Layout:
+def detect(text: str) -> TableLayout:
     """How the table is written whose first lines these are."""
     lines = lines_of(text)
     first = next((at for at, line in enumerate(lines) if line.strip()), 0)

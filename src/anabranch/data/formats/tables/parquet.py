@@ -8,7 +8,7 @@ from typing import Any
 import pandas as pd
 
 from anabranch.data.formats.content import Content, Learnt
-from anabranch.data.formats.tables.beside import content
+from anabranch.data.formats.tables.label_file import content
 from anabranch.data.formats.tables.table import Table, shrunk
 from anabranch.data.formats.tables.text import reading
 from anabranch.errors import DataError, UsageError

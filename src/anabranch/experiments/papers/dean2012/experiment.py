@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from anabranch.experiments.cell import Cell, Outcome
-from anabranch.experiments.findings import Comparison, Entry, Findings, Line, Panel, Picture
+from anabranch.experiments.findings import Comparison, Entry, Findings, Line, Panel, Picture, whole
 from anabranch.experiments.paper import Repeats, Scope
 from anabranch.experiments.papers.dean2012 import model_parallelism
 from anabranch.experiments.papers.dean2012.runs import (
@@ -25,7 +25,6 @@ from anabranch.experiments.papers.dean2012.runs import (
     Method,
     run,
 )
-from anabranch.experiments.partial import whole
 from anabranch.objectives import Precision
 
 ORDER: tuple[tuple[str, Method, int], ...] = (

@@ -1,13 +1,17 @@
-"""De Filippo De Grazia, Stoianov & Zorzi 2012: the runs, as commands.
+"""De Filippo De Grazia, Stoianov & Zorzi 2012: the runs, and the figures that are read from their outcomes.
 
 The mathematics and the time come from different runs. What a worker computes does not depend on the cluster, so errors
 and epochs to convergence are those of `train --world simulated`; what an epoch takes on the paper's cluster does not
 depend on the weights, so that it is timed once for all networks (`simulate --timing-only`).
 """
 
+import math
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from statistics import linear_regression
+from typing import Any
 
-from anabranch.experiments.cell import Cell
+from anabranch.experiments.cell import Cell, Outcome
 from anabranch.objectives import Precision
 
 EPOCHS = 50  # of each layer, with the first stopping criterion
@@ -20,6 +24,8 @@ DATA: tuple[str, ...] = ("--data", "mnist")
 PRESET: tuple[str, ...] = (*DATA, "--preset", "degrazia")
 # float64, as Octave computes: the cluster is fitted to that.
 TIMING: tuple[str, ...] = ("--cluster", "padova-2012", "--dtype", "float64", "--finetune-epochs", "0", "--epochs", "5")
+
+LAYERS = ("layer 1 (784-500)", "layer 2 (500-500)", "layer 3 (500-2000)")
 TIMING += ("--timing-only", "--trace", "0")
 
 
@@ -157,3 +163,40 @@ def _finetuning_cost(extent: Extent) -> float:
 
 def _cost_in(batch: int) -> float:
     return (1 + STEP_COST / batch) / (1 + STEP_COST / 125)
+
+
+def percent_wrong(outcome: Outcome) -> float:
+    """Per cent of the test part."""
+    return 100 * float(outcome.summary["test_error"])
+
+
+def epochs_of_layers(outcome: Outcome) -> tuple[int, ...]:
+    """That a run has trained each layer."""
+    return tuple(int(task["epochs"]) for task in _layers(outcome.summary))
+
+
+def reconstruction_errors(outcome: Outcome) -> tuple[float, ...]:
+    """Of each layer, at the end."""
+    return tuple(float(task["error"]) for task in _layers(outcome.summary))
+
+
+def wall_seconds(outcome: Outcome) -> float:
+    """That one epoch of all layers has taken this machine."""
+    return sum(float(task["seconds"]) / int(task["epochs"]) for task in _layers(outcome.summary))
+
+
+def virtual_seconds(outcome: Outcome) -> dict[int, tuple[float, ...]]:
+    """By the number of workers: what an epoch of each layer takes on the cluster."""
+    return {
+        int(row["workers"]): tuple(float(t["virtual_seconds"]) / int(t["epochs"]) for t in _layers(row))
+        for row in outcome.rows
+    }
+
+
+def exponent(x: Sequence[float], y: Sequence[float]) -> float:
+    """The p of y = c · x^p, by least squares of the logarithms."""
+    return linear_regression([math.log(value) for value in x], [math.log(value) for value in y]).slope
+
+
+def _layers(content: Mapping[str, Any]) -> list[dict[str, Any]]:
+    return [task for task in content["tasks"] if task["task"].startswith("layer")]

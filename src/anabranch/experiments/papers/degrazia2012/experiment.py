@@ -10,13 +10,11 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
 from anabranch.experiments.cell import Cell, Outcome
-from anabranch.experiments.findings import Findings
+from anabranch.experiments.findings import Findings, Known, whole
 from anabranch.experiments.paper import Repeats, Scope
 from anabranch.experiments.papers.degrazia2012 import tables as tables
-from anabranch.experiments.papers.degrazia2012.cells import EPOCHS, Extent, Recipe, all_cells
+from anabranch.experiments.papers.degrazia2012.cells import EPOCHS, Extent, Recipe, all_cells, epochs_of_layers
 from anabranch.experiments.papers.degrazia2012.pictures import all_pictures
-from anabranch.experiments.papers.degrazia2012.reading import epochs_of_layers
-from anabranch.experiments.partial import Known, whole
 from anabranch.objectives import Precision
 
 FALLING = ("--schedule", "cosine")  # the learning rate, to zero

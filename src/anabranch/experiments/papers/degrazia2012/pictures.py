@@ -2,9 +2,8 @@
 
 from collections.abc import Mapping, Sequence
 
-from anabranch.experiments.findings import Comparison, Entry, Line, Panel, Picture, averages
-from anabranch.experiments.papers.degrazia2012.cells import Extent
-from anabranch.experiments.papers.degrazia2012.reading import LAYERS
+from anabranch.experiments.findings import Comparison, Entry, Line, Panel, Picture, averages, whole
+from anabranch.experiments.papers.degrazia2012.cells import LAYERS, Extent
 from anabranch.experiments.papers.degrazia2012.tables import (
     CONVERGED_ERROR,
     CONVERGED_SECONDS,
@@ -12,7 +11,6 @@ from anabranch.experiments.papers.degrazia2012.tables import (
     FIXED_SECONDS,
     pairs,
 )
-from anabranch.experiments.partial import whole
 from anabranch.wording import counted
 
 ERROR, SECONDS = "test error, %", "seconds of pretraining (simulated)"

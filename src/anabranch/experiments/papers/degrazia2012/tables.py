@@ -11,9 +11,11 @@ from statistics import mean
 from anabranch.experiments.cell import Outcome
 from anabranch.experiments.findings import Comparison, Entry
 from anabranch.experiments.papers.degrazia2012 import cells as cells
-from anabranch.experiments.papers.degrazia2012.cells import EPOCHS, MANY, Extent
-from anabranch.experiments.papers.degrazia2012.reading import (
+from anabranch.experiments.papers.degrazia2012.cells import (
+    EPOCHS,
     LAYERS,
+    MANY,
+    Extent,
     epochs_of_layers,
     exponent,
     percent_wrong,

@@ -9,11 +9,10 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from anabranch.experiments.cell import Cell, Outcome
-from anabranch.experiments.findings import Comparison, Entry, Findings, Line, Panel, Picture
+from anabranch.experiments.findings import Comparison, Entry, Findings, Line, Panel, Picture, whole
 from anabranch.experiments.paper import Repeats, Scope
 from anabranch.experiments.papers.ma2014 import runs as runs
 from anabranch.experiments.papers.ma2014.runs import MA, NODES, TARGET, TASKS, Method
-from anabranch.experiments.partial import whole
 from anabranch.objectives import Precision
 
 TABLES: dict[str, dict[int, tuple[float, float]]] = {

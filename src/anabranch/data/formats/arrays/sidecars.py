@@ -4,8 +4,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from anabranch.data.formats.arrays.choice import NO_LABELS, rows_fit
-from anabranch.data.formats.arrays.column import is_column
+from anabranch.data.formats.arrays.choice import NO_LABELS, is_column, rows_fit
 from anabranch.data.formats.arrays.names import Meaning, meaning, plain, says_labels
 from anabranch.data.formats.arrays.stored import Stored, listed
 from anabranch.errors import DataError, UsageError, flag
@@ -14,14 +13,14 @@ Header = Callable[[Path], Stored]
 
 
 @dataclass(frozen=True)
-class Beside:
+class Sidecars:
     """Files by the roles of their arrays (y, x_test, y_test), and sentences about what was guessed or is not used."""
 
     files: dict[str, Path] = field(default_factory=dict)
     notes: list[str] = field(default_factory=list)
 
 
-def beside(path: Path, x: Stored, header: Header, labels: str | None = None) -> Beside:
+def beside(path: Path, x: Stored, header: Header, labels: str | None = None) -> Sidecars:
     """What belongs to the features `x` of `path`; `header` opens a file of its kind, `labels` names that of the labels.
 
     Raises:
@@ -51,7 +50,7 @@ def beside(path: Path, x: Stored, header: Header, labels: str | None = None) -> 
         notes.insert(0, f"used beside {path}: {', '.join(guessed)}.")
     if held := _validation(path, others):
         notes.append(f"not used beside {path}: {listed(held)}, a validation part.")
-    return Beside(files, notes)
+    return Sidecars(files, notes)
 
 
 def labels_beside(path: Path, x: Stored, header: Header, labels: str | None, notes: list[str]) -> Path | None:

@@ -16,7 +16,7 @@ from anabranch.comm.processes import PROCESSES
 from anabranch.data import Dataset, Source, as_dataset
 from anabranch.errors import UsageError, flag
 from anabranch.evaluation.measures import Metric
-from anabranch.fitting.former import Begun, as_begun, tell_spread_targets
+from anabranch.fitting.folder import Begun, as_begun, tell_spread_targets
 from anabranch.fitting.module import in_place, learner, replicas
 from anabranch.fitting.targets import aligned
 from anabranch.fitting.whole_numbers import are_quantities
@@ -36,7 +36,7 @@ from anabranch.training.trial import as_taken, try_out
 
 
 @dataclass(frozen=True)
-class Given:
+class FitInputs:
     """A model, data and a loss, as they were given.
 
     Attributes:
@@ -145,7 +145,7 @@ class Given:
             return None
         return self.model if self.begun.alone else learner(self.model, self.loss)
 
-    def as_in(self, folder: RunFolder) -> "Given":
+    def as_in(self, folder: RunFolder) -> "FitInputs":
         """The same, treated as the run in `folder` began, if there is one."""
         return self if isinstance(self.model, str) else dataclasses.replace(self, begun=as_begun(folder, self.model))
 
@@ -165,7 +165,7 @@ def _numerics(config: Config) -> Numerics:
     return dataclasses.replace(FLOAT32, device=training.place) if training.dtype == "auto" else training.numerics
 
 
-def as_config(given: Given, options: dict[str, Any]) -> Config:
+def as_config(given: FitInputs, options: dict[str, Any]) -> Config:
     """All options of a run, their types checked; those that are None keep their defaults.
 
     Raises:
@@ -182,7 +182,7 @@ def as_config(given: Given, options: dict[str, Any]) -> Config:
     return config
 
 
-def resolved(config: Config, given: Given, own_cores: int, display: Display) -> ResolvedRun:
+def resolved(config: Config, given: FitInputs, own_cores: int, display: Display) -> ResolvedRun:
     """The run of what was given.
 
     Raises:

@@ -7,11 +7,10 @@ from pathlib import Path
 
 import numpy as np
 
-from anabranch.data.formats.arrays.beside import labels_beside
 from anabranch.data.formats.arrays.choice import NO_LABELS
+from anabranch.data.formats.arrays.sidecars import labels_beside
 from anabranch.data.formats.arrays.stored import Stored
-from anabranch.data.formats.content import Content, Learnt
-from anabranch.data.formats.earlier import is_earlier
+from anabranch.data.formats.content import Content, Learnt, is_earlier
 from anabranch.data.formats.tables import roles
 from anabranch.data.formats.tables.table import Table
 from anabranch.data.tensors import Array

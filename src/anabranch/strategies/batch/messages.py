@@ -7,11 +7,11 @@ its own.
 from dataclasses import dataclass
 from enum import IntEnum, unique
 
-from anabranch.server.numeric import Numbers
+from anabranch.server.transport import Numbers
 
 
 @unique
-class Tag(IntEnum):
+class BatchTag(IntEnum):
     """What is on its way."""
 
     REPORT = 120  # to whom it concerns: the only message that is awaited from anybody
@@ -38,7 +38,7 @@ class ReportKind(IntEnum):
 
 
 @dataclass(frozen=True)
-class Report(Numbers):
+class WorkReport(Numbers):
     """A report.
 
     Attributes:
@@ -71,7 +71,7 @@ class OrderKind(IntEnum):
 
 
 @dataclass(frozen=True)
-class Order(Numbers):
+class WorkOrder(Numbers):
     """What a worker is to do.
 
     Attributes:
