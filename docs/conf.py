@@ -2,6 +2,8 @@
 
 import os
 import re
+import runpy
+from pathlib import Path
 from typing import Any
 
 from sphinx.application import Sphinx
@@ -26,6 +28,11 @@ html_show_copyright = False
 myst_enable_extensions = ["colon_fence", "deflist"]
 myst_heading_anchors = 3
 
+autodoc_default_options = {
+    "members": True,
+    # What scikit-learn adds to every estimator.
+    "exclude-members": "set_fit_request, set_partial_fit_request, set_score_request, get_metadata_routing, set_output",
+}
 autodoc_member_order = "bysource"
 autodoc_inherit_docstrings = False
 autodoc_typehints = "signature"
@@ -46,6 +53,14 @@ html_css_files = ["site.css"]
 html_copy_source = False
 html_show_sourcelink = False
 
+_expanded = runpy.run_path(str(Path(__file__).with_name("algorithm_pages.py")))["expanded"]
+
+
+def expand_algorithms(_app: Sphinx, name: str, source: list[str]) -> None:
+    """Give the page of an algorithm its columns and its tables of options."""
+    if name.startswith("algorithms/"):
+        source[0] = _expanded(source[0])
+
 
 def keep_underscores(*about: Any) -> None:
     """Let the names of what an estimator has learnt end as they do: `name_` is a reference in reStructuredText."""
@@ -55,4 +70,5 @@ def keep_underscores(*about: Any) -> None:
 
 def setup(app: Sphinx) -> None:
     """Called by Sphinx."""
+    app.connect("source-read", expand_algorithms)
     app.connect("autodoc-process-docstring", keep_underscores, priority=600)  # after napoleon

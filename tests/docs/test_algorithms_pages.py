@@ -2,8 +2,8 @@
 
 import ast
 import re
+import runpy
 from pathlib import Path
-from typing import Any, get_args, get_type_hints
 
 import pytest
 from markdown_pages import ROOT, blocks, pages, texts
@@ -16,7 +16,8 @@ from anabranch.optim import DEFAULT_RULE
 from anabranch.strategies import CATALOGUE, DiLoCo, Elastic, ElasticSync, PostLocal, SampledAveraging
 
 FOLDER = "docs/algorithms"
-README, INDEX = read_page("README.md"), read_page(f"{FOLDER}/index.md")
+expanded = runpy.run_path(str(ROOT / "docs/algorithm_pages.py"))["expanded"]
+INDEX = read_page(f"{FOLDER}/index.md")
 PAGES = sorted(Path(page).stem for page in pages() if page.startswith(FOLDER) and not page.endswith("index.md"))
 
 
@@ -43,22 +44,6 @@ def quotes(page: str) -> list[tuple[Path, str]]:
     return [(ROOT / FOLDER / block.argument, name) for block, (name,) in zip(found, names, strict=True)]
 
 
-def options_table(name: str) -> str:
-    """The options of a strategy as its page has them, from their declarations; empty where it has none."""
-    kind: Any = CATALOGUE[name].kind
-    types, found = get_type_hints(kind), []
-    for one in options_of(kind):
-        if one.name not in ("rule", "hosting"):  # of which every run has options
-            choices = ", ".join(f"`{choice}`" for choice in get_args(types[one.name]) if isinstance(choice, str))
-            named = f"`{one.metavar.replace('|', '`, `')}`" if types[one.name] is str and one.metavar else ""
-            values = choices or named or str(one.range) or "yes or no"
-            flag = "in Python alone" if one.flag is None else f"`--{one.flag.replace('_', '-')}`"
-            usual = {"True": "yes", "False": "no"}.get(one.usual, one.usual)
-            found.append(f"| {flag} | `{one.name}` | {one.paper} | {one.help} | {values} | {usual} |")
-    heads = "| option | in Python | in the paper | what it is | values | unless given |\n|---|---|---|---|---|---|"
-    return "\n".join([heads, *found]) if found else ""
-
-
 def defined(path: Path) -> set[str]:
     """The classes and functions of a module, and the methods as Class.method."""
     kinds = (ast.ClassDef, ast.FunctionDef)
@@ -74,7 +59,7 @@ def test_its_blocks_run(page: str, tmp_path: Path) -> None:
 
 
 def test_every_strategy_has_rows_and_a_page() -> None:
-    assert set(rows(README)) == set(rows(INDEX)) == set(CATALOGUE)
+    assert set(rows(INDEX)) == set(CATALOGUE)
     assert {page_of(name) for name in CATALOGUE} == set(PAGES) - {"contrastive-divergence", "pretraining"}
 
 
@@ -85,9 +70,8 @@ def test_all_pages_are_in_the_table_of_contents() -> None:
 
 
 @pytest.mark.parametrize("name", CATALOGUE)
-def test_index_and_readme_name_one_source_which_the_page_cites(name: str) -> None:
-    source = rows(README)[name][-1]
-    assert rows(INDEX)[name][-1] == source
+def test_the_index_names_a_source_which_the_page_cites(name: str) -> None:
+    source = rows(INDEX)[name][-1]
     page = " ".join(read(page_of(name)).split())
     for work in source.split("; "):
         author, year = re.findall(r"^(.+?)(?:,| &| et al\.| (?=\d))", work)[0], re.findall(r"\d{4}", work)[0]
@@ -101,7 +85,7 @@ def test_a_page_cites_a_paper_and_quotes_code_that_exists(page: str) -> None:
     assert quotes(page)
     for path, name in quotes(page):
         assert name in defined(path), f"{name} is not in {path.name}"
-    for heading in ("Where it differs from the paper", "What holds", "When to choose it"):
+    for heading in ("Differences from the paper", "What is tested", "When to choose it"):
         assert f"\n## {heading}\n" in read(page)
 
 
@@ -116,10 +100,17 @@ def test_a_page_runs_its_strategy_and_quotes_its_class(name: str) -> None:
 
 @pytest.mark.parametrize("name", CATALOGUE)
 def test_a_page_has_the_options_that_are_declared(name: str) -> None:
-    page, table = read(page_of(name)), options_table(name)
-    of_page = [options_table(other) for other in CATALOGUE if page_of(other) == page_of(name)]
-    assert ("\n## Options\n" in page) == any(of_page)
-    assert table in page, f"{page_of(name)}.md needs this table:\n{table}"
+    section = expanded(read(page_of(name))).partition(f"\n## Options of {name}\n")[2].partition("\n## ")[0]
+    declared = [one.name for one in options_of(CATALOGUE[name].kind) if one.name not in ("rule", "hosting")]
+    listed = re.findall(r"^\|[^|]*\| `(\w+)` \|", section, flags=re.MULTILINE)
+    assert listed == declared, f"{page_of(name)}.md needs the line <!-- options: {name} -->"
+
+
+@pytest.mark.parametrize("page", PAGES)
+def test_the_site_has_pseudo_code_beside_the_code(page: str) -> None:
+    paper, ours = re.findall(r"^:::\{grid-item\}$(.*?)^:::$", expanded(read(page)), flags=re.MULTILINE | re.DOTALL)
+    assert "```text" in paper
+    assert ours.count("{literalinclude}") == ours.count(":dedent:") > 0
 
 
 @pytest.mark.parametrize("page", [*PAGES, "index"])

@@ -28,7 +28,7 @@ METHODS: tuple[Callable[[Hosting], Strategy], ...] = (
     lambda hosting: FetchAdd(RULE, hosting=hosting),
 )
 ALL_DEAD = "no worker of training lives any more"
-START = 2e-3  # the survivors have met by then, if nothing delays them: a death may end the run (docs/decisions/0011)
+START = 2e-3  # the survivors have met by then, if nothing delays them: a death may end the run (docs/decisions.md)
 
 
 class TrafficJournal(Silent):

@@ -2,7 +2,7 @@
 
 Every operation works on a contiguous CPU tensor, without a copy where the transport allows. Collective operations are
 called by all ranks in the same order. All reductions add in rank order, `((x0 + x1) + x2) + …`, in every world: that is
-why a synchronous strategy gives the same bits simulated and on MPI (docs/decisions/0003).
+why a synchronous strategy gives the same bits simulated and on MPI (docs/decisions.md).
 
 Not here: optimizers, averaging policy, staleness, metrics, launching, a global 'current' communicator.
 """

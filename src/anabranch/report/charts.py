@@ -1,6 +1,6 @@
 """Charts from series of numbers: lines, bars and heat maps as plotly's JSON, each with its numbers as a table.
 
-The JSON is written by hand, so that a page is plain data and quickly made (docs/decisions/0013); the tests have plotly
+The JSON is written by hand, so that a page is plain data and quickly made (docs/decisions.md); the tests have plotly
 validate it.
 
 How charts look, on light and on dark ground: plotly templates, and the dashes and marks that go with the colours.

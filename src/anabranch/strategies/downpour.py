@@ -17,7 +17,7 @@ parameters need not have existed together at any time. `warm_start`: one replica
 
 With `overlap` the two activities go on while the replica computes, as in the paper: parameters that have come are taken
 after the gradient, before the replica's own step, which they do not have yet; a push is waited for only when the next
-one is due. Without it, which is the default (docs/decisions/0009), every fetch and push is waited
+one is due. Without it, which is the default (docs/decisions.md), every fetch and push is waited
 for; then one replica with n_fetch = n_push = 1 does what its update rule does alone.
 
 With `workers_per_replica` above 1 neighbours on a node share a replica's parameters, and update them without locks: see
