@@ -24,7 +24,7 @@ def test_its_python_classifies_well(ran: Ran) -> None:
 
 
 def test_the_parameters_that_it_names_exist() -> None:
-    section = read(PAGE).partition("There is more than scikit-learn has")[2].partition("\n\n")[0]
+    section = read(PAGE).partition("Anabranch adds")[2].partition("\n\n")[0]
     named = set(re.findall(r"`([a-z_]+)`", section)) - {"free_energy"}
     assert named <= set(BernoulliRBM().get_params())
     assert {"gibbs_steps", "momentum", "weight_cost", "dtype"} <= named
