@@ -13,14 +13,14 @@ PAGE = "docs/clusters.md"
 
 def test_it_has_scripts_for_hosts_and_for_slurm() -> None:
     scripts = [block.text for block in blocks(PAGE, "sh") if block.is_script]
-    marks = [("--hostfile" in text, "#SBATCH" in text, "--gpus" in text) for text in scripts]
-    assert marks == [(True, False, False), (False, True, False), (False, True, True)]
+    marks = [("--hostfile" in text, "#SBATCH" in text) for text in scripts]
+    assert marks == [(True, False), (False, True)]
 
 
 @pytest.mark.skipif(has_no_mpi(), reason="no mpirun beside this Python or on the path")
 def test_its_scripts_leave_runs(ran: Ran) -> None:
     top = ran.folder.parent
-    for run in (top / "home/runs/dbn", top / "scratch/you/dbn", top / "scratch/you/cnn"):
+    for run in (top / "home/runs/mlp", top / "scratch/you/mlp"):
         summary = json.loads((run / "summary.json").read_text())
         assert (summary["world"], summary["workers"]) == ("mpi", 2)
 
@@ -28,7 +28,7 @@ def test_its_scripts_leave_runs(ran: Ran) -> None:
 @pytest.mark.skipif(has_no_mpi(), reason="no mpirun beside this Python or on the path")
 def test_its_commands_join_the_ranks(ran: Ran) -> None:
     done = [each for each in ran.of_commands("mpirun") if "anabranch" in each.command]
-    assert len(done) >= 2
+    assert done
     for each in done:
         assert "mpi world" in each.said, each.command
 

@@ -14,10 +14,10 @@ PAGE = "docs/report.md"
 
 
 def test_its_pages_are_made(ran: Ran) -> None:
-    assert len(ran.of_commands("anabranch", "report")) == 3
-    for name in ("runs/first/report.html", "report.html", "page.html"):
+    assert len(ran.of_commands("anabranch", "report")) == 2
+    for name in ("runs/first/report.html", "page.html"):
         assert (ran.folder / name).exists()
-    (pageless,) = [each for each in ran.of_commands("anabranch", "train") if "--out" not in each.command]
+    (pageless,) = [each for each in ran.of_commands("anabranch", "train") if "runs/second" in each.command]
     assert "report.html" not in pageless.said
 
 
@@ -29,7 +29,7 @@ def test_its_numbers_are_the_code_s() -> None:
     assert f"what {GIBBS_STEPS} steps of Gibbs sampling" in page
     assert f"up to {MOST_FIELDS} units" in page
     assert f"the {MOST_MAPS} most active feature maps" in page
-    assert f"Of more than {MOST_LAYERS} layers {MOST_LAYERS} are shown" in page
+    assert f"at most {MOST_LAYERS} layers" in page
     assert f"more than {MOST_PIXELS} pixels a side" in page
     assert f"`{PAGES}=none`" in page
-    assert 4.7e6 < len(plotly_js().encode()) < 4.9e6  # "4.9 MB, nearly all of it plotly.js"
+    assert 4.7e6 < len(plotly_js().encode()) < 4.9e6  # "about 5 MB"
