@@ -69,6 +69,15 @@ def test_line_searches_make_the_most_of_few_steps(strategy, workers, examples, g
     assert settled(updated(Config(), groups, "a test"), examples).parallel.of_strategy() == given | added
 
 
+@pytest.mark.parametrize(
+    ("strategy", "workers", "std", "rate"),
+    [("easgd", 16, 0.1, 0.2), ("easgd", 32, 0.3, 0.5), ("downpour", 50, 0.3, 0.1), ("averaging", 32, 0.1, 0.2)],
+)
+def test_dozens_of_late_or_elastic_workers_begin_a_dbn_boldly(strategy, workers, std, rate) -> None:
+    made = settled(Config().changed(strategy=strategy, workers=workers), DIGITS)
+    assert (made["initial_std"], made["finetune_learning_rate"]) == (std, rate)
+
+
 def test_large_data_have_the_usual_minibatch() -> None:
     assert [chosen(name, 8, 60_000)["batch_size"] for name in ("averaging", "allreduce", "downpour")] == [100, 100, 100]
 

@@ -52,3 +52,9 @@ def test_it_says_why_no_trial_was_needed() -> None:
     config = Config(parallel=ParallelOptions(strategy="project-adam", workers=3))
     SimulatedWorld(3).run(lambda comm: with_server(config, comm, heard))
     assert heard.lines[0] == "parameters in the care of rank 0: the strategy, or one of its options, needs a server"
+
+
+def test_a_split_network_has_a_server_of_as_many_ranks() -> None:
+    config = Config().changed(strategy="downpour", workers=2, split=2)
+    made = SimulatedWorld(6).run(lambda comm: with_server(config, comm, Heard()))[0]
+    assert (made["server"], made["workers"], made.layout.ranks) == ("ranks:1", 2, 6)

@@ -91,8 +91,8 @@ def main(arguments: Sequence[str]) -> int:
     found = [_step(options, job, ranks) for ranks in counts]
     choice, console = choose(job), Console()
     console.print(table([rank_row(each, found[0]) for each in found]))
-    best = f"{counted(job.processes, 'rank')} and {job.batch:,} examples an update are best employed as {describe_choice(choice)}"
-    for line in wrapped(best, COLUMNS):
+    best = f"{counted(job.processes, 'rank')} and {job.batch:,} examples an update are best employed"
+    for line in wrapped(f"{best} as {describe_choice(choice)}", COLUMNS):
         say(console, line)
     if options.out is not None:
         _write(Path(options.out), options, job, found, choice)

@@ -134,7 +134,7 @@ def fit(
         keep: whose weights remain. best: those of the epoch with the lowest loss on these examples.
         validation_fraction: how many are held out for `patience` and `keep="best"`; 0.1 unless given.
         test_fraction: of `data`, where they have no test part of their own.
-        scale: of features, as `--scale`; arrays that a module of your own gets stay as they are, but for bytes.
+        scale: of features, as `--scale`; unless given, a module of your own gets them as they are, but for pictures.
         labels: the column or array of the labels in a file, as `--labels`.
         header: whether a table of text has names, "yes" or "no", as `--header`.
         augment: changes the training pictures at random, anew in every epoch, as `--augment`: "digits", "photos", or

@@ -18,7 +18,7 @@ from anabranch.strategies.catalogue import CATALOGUE
 World = Literal["auto", "single", "simulated", "mpi", "torch"]
 
 _METAVARS: dict[Any, str] = {int | None: "INT", float | None: "FLOAT", str | None: "STR"}
-_OWN_STRATEGY = "module:Class: a strategy of your own (docs/python.md)."
+_OWN_STRATEGY = "module:Class: a strategy of your own (docs/extending.md)."
 
 
 def strategy_fields() -> list[tuple[str, Any, Any]]:

@@ -71,7 +71,7 @@ def _begun(config: Config, trained: StepRules) -> ModelOptions:
     """With the first weights of a DBN that learns in few steps."""
     if not (isinstance(config.model.initial_std, Usual) and _suits(config, PhaseOptions.of(config.training))):
         return config.model
-    bold = config.training.persistent or not trained.entry.ruled
+    bold = config.training.persistent or trained.sluggish or not trained.entry.ruled
     return replace(config.model, initial_std=BOLD_STD if bold else EAGER_STD)
 
 
@@ -90,9 +90,10 @@ def _second(config: Config, examples: int, *, layerwise: bool, few: bool) -> Fin
     strategy, workers = config.finetuning_strategy, config.finetuning_workers
     if not (layerwise and _suits(config, phase)):
         return phase.settled(strategy, workers, examples, config.run.rules).within(config.finetuning)
-    if few and isinstance(phase.learning_rate, Usual):
+    trained = StepRules(find(strategy), workers, examples)
+    if few and not trained.sluggish and isinstance(phase.learning_rate, Usual):
         phase = replace(phase, learning_rate=Usual(CAUTIOUS_RATE))
-    return phase.suited(StepRules(find(strategy), workers, examples)).within(config.finetuning)
+    return phase.suited(trained).within(config.finetuning)
 
 
 def chosen_steps(config: Config, made: Config) -> str:

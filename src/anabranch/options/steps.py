@@ -1,6 +1,6 @@
 """Steps that suit what is trained, where nobody names a learning rate: its rate, momentum, minibatch and clipping.
 
-They are chosen together, by what is known before a run begins. `docs/choosing.md` has what they reach.
+They are chosen together, by what is known before a run begins. `benchmarks/README.md` has what they reach.
 
 - A gradient of back-propagation longer than 1 is scaled down to that. One of a few examples, of inputs with outliers or
   through several layers would else now and then be a leap that leaves all units of a layer dead.
@@ -21,7 +21,8 @@ They are chosen together, by what is known before a run begins. `docs/choosing.m
   momentum: they must keep up with the weights (Tieleman 2008).
 - A DBN that learns in few steps begins with larger weights (0.1, as Hinton & Salakhutdinov 2006; 0.3 with persistent
   chains, and where a strategy has no learning rate) and is fine-tuned at a lower rate: else its layers hardly pass
-  anything on, and noise drowns that.
+  anything on, and noise drowns that. Dozens of late or elastic workers move it little: they begin at 0.3, too, and
+  fine-tune at the usual rate.
 """
 
 from collections.abc import Collection
@@ -71,6 +72,11 @@ class StepRules:
     workers: int
     examples: int
     offset: float = 0.0
+
+    @property
+    def sluggish(self) -> bool:
+        """Whether so many workers have low rates, or weak springs, that an epoch moves the weights little."""
+        return self.workers > 2 * _LATE and self.entry.steps in ("late", "on springs")
 
     def rate(self, rule: RuleName, usual: float, momentum: float) -> float:
         """The learning rate at the start, where the `usual` one is for sgd, whose `momentum` may be a high one."""

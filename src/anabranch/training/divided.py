@@ -48,7 +48,7 @@ def named(ranks: Sequence[int], each: int, servers: int) -> str:
 
 
 class Divided:
-    """As `anabranch.training.replica.Replica`.
+    """As `anabranch.training.replica.ModelReplica`.
 
     Args:
         comm: of all ranks.
