@@ -78,6 +78,19 @@ def test_dozens_of_late_or_elastic_workers_begin_a_dbn_boldly(strategy, workers,
     assert (made["initial_std"], made["finetune_learning_rate"]) == (std, rate)
 
 
+@pytest.mark.parametrize(
+    ("strategy", "server", "workers", "rate"),
+    [
+        ("project-adam", "auto", 4, 0.1),
+        ("project-adam", "auto", 8, 0.05),
+        ("downpour", "ranks:1", 20, 0.02),
+        ("downpour", "auto", 20, 0.05),
+    ],
+)
+def test_rbms_around_a_server_learn_more_slowly(strategy, server, workers, rate) -> None:
+    assert settled(Config().changed(strategy=strategy, server=server, workers=workers), DIGITS)["learning_rate"] == rate
+
+
 def test_large_data_have_the_usual_minibatch() -> None:
     assert [chosen(name, 8, 60_000)["batch_size"] for name in ("averaging", "allreduce", "downpour")] == [100, 100, 100]
 

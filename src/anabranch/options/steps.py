@@ -48,6 +48,7 @@ _MOMENTUM = 0.9  # Hinton's guide, section 9
 _CLIPPED = 1.0
 _RATES: dict[RuleName, float] = {"adam": 0.001, "adamw": 0.001, "adagrad": 0.02}  # where sgd has 0.1 or so
 _LATE, _PUNCTUAL = 10, 3.0  # workers for whose late updates the usual rate suits; most times that, for fewer
+_SERVED = 4  # workers of an RBM around a server, for which the usual rate suits
 _OFFSET = 400.0  # squared length of the inputs' mean for which the usual rate suits
 _SPRINGS = 80  # workers times the steps between two meetings: at most
 _SAMPLE, _SAMPLERS = 0.9, 4  # of the data, in a minibatch of line searches; most workers that draw as much
@@ -139,14 +140,18 @@ class RBMStepRules(StepRules):
     Attributes:
         persistent: whether their chains are.
         variance: of the inputs of Gaussian units; None: the units are binary.
+        served: whether ranks serve the parameters. Updates are up to four times as late there as in windows.
     """
 
     persistent: bool = False
     variance: float | None = None
+    served: bool = False
 
     def rate(self, rule: RuleName, usual: float, momentum: float) -> float:
         """As of a network; but few workers have the usual one, for there is nothing to clip."""
         found = min(usual, super().rate(rule, usual, momentum))
+        if self.served and self.entry.steps == "late":
+            found *= min(1, _SERVED / min(self.workers, _LATE))
         if self.variance is not None:
             found = min(found, found / 10 / max(self.variance, 1e-9))
         return float(f"{found / (2 if self.persistent else 1):.3g}")
