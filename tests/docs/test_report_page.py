@@ -24,7 +24,7 @@ def test_its_pages_are_made(ran: Ran) -> None:
 def test_its_numbers_are_the_code_s() -> None:
     page = read(PAGE)
     assert f"up to {MOST_CLASSES} classes" in page
-    assert f"the {MOST_MISTAKES} test examples" in page
+    assert f"the {MOST_MISTAKES} misclassified test examples" in page
     assert f"the first {SHOWN} test examples" in page
     assert f"what {GIBBS_STEPS} steps of Gibbs sampling" in page
     assert f"up to {MOST_FIELDS} units" in page

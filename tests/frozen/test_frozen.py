@@ -12,6 +12,7 @@ import pytest
 
 from anabranch.cli.main import COMMANDS, main
 from anabranch.data import sources
+from anabranch.experiments.catalogue import PAPERS
 
 HERE = Path(__file__).parent
 RUNS = dict(re.findall(r"^(\S+): (.*)$", (HERE / "runs.txt").read_text(), re.MULTILINE))
@@ -31,6 +32,7 @@ def _at_home(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     digits = sources._digits_table()[:200]
     monkeypatch.setattr(sources, "_digits_table", lambda: digits)
     monkeypatch.setattr("os.fsync", lambda _: None)
+    monkeypatch.delitem(PAPERS, "tiny", raising=False)  # which other tests add
     monkeypatch.setenv("COLUMNS", "80")
     monkeypatch.chdir(tmp_path)
     (tmp_path / "table.csv").write_text(

@@ -12,9 +12,9 @@ from anabranch.training import contended
 def test_who_shares_the_cores_is_told(threads: int, share: float, heard: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     looked, display = threading.Event(), Mock()
     monkeypatch.setattr(contended, "_AFTER", 0.0)
-    monkeypatch.setattr(contended.Watch, "share", lambda _: looked.set() or share)
+    monkeypatch.setattr(contended.LoadWatch, "share", lambda _: looked.set() or share)
     monkeypatch.delenv("GOMP_SPINCOUNT")
-    with contended.told_of_others(threads, display):
+    with contended.warning_of_contention(threads, display):
         assert threads == 1 or looked.wait(10)
         for thread in threading.enumerate():
             if isinstance(thread, threading.Timer):
@@ -26,6 +26,6 @@ def test_who_shares_the_cores_is_told(threads: int, share: float, heard: bool, m
 
 def test_short_waits_need_no_word(monkeypatch: pytest.MonkeyPatch) -> None:
     watch = Mock()
-    monkeypatch.setattr(contended, "Watch", watch)
-    with contended.told_of_others(2, Mock()):
+    monkeypatch.setattr(contended, "LoadWatch", watch)
+    with contended.warning_of_contention(2, Mock()):
         assert not watch.called

@@ -85,7 +85,8 @@ def _is_words(cells: list[str], columns: list[Column], *, last: bool) -> bool:
         return True  # a title
     pairs = list(zip(columns, cells, strict=True))
     if any(column.numeric for column in columns):
-        if all(is_missing(cell) or any_number(cell) is not None for column, cell in pairs if column.numeric):
+        values = [any_number(cell) for column, cell in pairs if column.numeric and not is_missing(cell)]
+        if values and None not in values:
             return False  # however far out they are: tables are sorted by size
         classes = [column.seen[cell] > 1 for column, cell in pairs if not column.numeric and column.size]
         if classes and all(classes):
