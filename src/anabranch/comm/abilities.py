@@ -47,6 +47,11 @@ class VirtualTime(Protocol):
         """Virtual seconds since the world began."""
         ...
 
+    @property
+    def free_messages(self) -> bool:
+        """Whether communication takes no time."""
+        ...
+
     def elapse(self, seconds: float, name: str = "computing") -> None:
         """Charge `seconds` of work, so named, to this rank's clock."""
         ...

@@ -5,8 +5,9 @@ the worker who pushes that does what a server would do, on the owner's memory, w
 element. Plain SGD is one addition of -η g. Adagrad adds g² to the sums of squares, which gives their values before, and
 from these adds the step: every push sees the sums of all pushes that came before it on that element, its own included.
 
-Beside the weights there are, at rank 0, the version of every shard and the counts of the task: examples used, their
-losses, and whether to stop. So one exchange tells them all, however many owners there are.
+Beside the weights there are, at every owner, a version for each of its shards, and at rank 0 the counts of the task:
+examples used, their losses, and whether to stop. In a simulated world whose messages are free, rank 0 has the versions,
+too, and one exchange tells them all: a turn for each shard would take most of the simulation's time.
 
 Memory that all workers read and write at once, without locks or atomic operations: what Hogwild runs on.
 
@@ -21,6 +22,7 @@ from contextlib import ExitStack, contextmanager
 import torch
 from torch import Tensor
 
+from anabranch.comm.abilities import virtual_time
 from anabranch.comm.base import Communicator, Request, Window
 from anabranch.comm.requests import Done, Every
 from anabranch.errors import UsageError, flag
@@ -30,7 +32,7 @@ from anabranch.server.transport import PushInfo, TaskStatus
 from anabranch.server.update import Add, Descend, Put, RateSchedule, Update
 
 EPSILON = 1e-10  # of torch.optim.Adagrad
-EXAMPLES, STOP, VERSIONS = 0, 1, 2  # places in the counters of rank 0; the versions of all shards come last
+EXAMPLES, STOP, VERSIONS = 0, 1, 2  # places in the counters; the versions of shards come last
 FIGURES = 5  # that rank 0 has of every rank
 
 
@@ -61,12 +63,13 @@ class OneSided:
         update: what a push does.
         weights: a window over the shards.
         squares: likewise, of Adagrad's sums of squares, where they are wanted.
-        counters: int64, at rank 0: the task's counts and the shards' versions.
+        counters: int64: the task's counts and the shards' versions.
         accounts: float64, at rank 0: of every rank the sum of its examples' losses, and the other `FIGURES`.
         rank: this one.
         ranks: how many.
         total: examples in an epoch.
         limit: the most epochs.
+        free: whether messages take no time.
     """
 
     def __init__(
@@ -81,6 +84,7 @@ class OneSided:
         ranks: int,
         total: int,
         limit: int,
+        free: bool,
     ) -> None:
         self.status, self.staleness = TaskStatus(), Counter[int]()
         self.fetched_bytes = self.pushed_bytes = 0
@@ -90,13 +94,13 @@ class OneSided:
         self._ranks, self._place = ranks, rank * FIGURES
         self._first = rank  # the shard that is put first
         self._ages = [0.0, 0.0]  # sum of ages and landed pushes, not told yet
-        self._one_each = torch.ones(len(shards.pieces), dtype=torch.int64)
+        self._free = free
         self._course = RateSchedule(update.rule) if isinstance(update, Descend) else None
 
     def start_fetch(self, out: Tensor, taken: int) -> "_Fetching":  # noqa: ARG002 - nobody else needs to know
         """Get the parameters into `out` [P]."""
         self.fetched_bytes += out.nbytes
-        versions = self._count(torch.zeros_like(self._one_each), VERSIONS)  # first: never too new
+        versions = self._versions(0)  # first: never too new
         gets = [self._weights.start_get(piece.owner, part, piece.offset) for piece, part in self._shards.cut(out)]
         self._listen(0)
         return _Fetching(gets, versions)
@@ -118,9 +122,10 @@ class OneSided:
         self._listen(note.examples)
         match self._update:
             case Put():
-                self._first += 1  # else one worker would be the last to write, and undo what all others have learnt
                 parts = deque(self._shards.cut(x))
-                parts.rotate(-self._first)
+                if self._free:  # all go in lockstep: else the same worker would always write last, and undo all others
+                    self._first += 1
+                    parts.rotate(-self._first)
                 for piece, part in parts:
                     self._weights.put(piece.owner, part, piece.offset)
                 requests: list[Request] = []
@@ -132,23 +137,22 @@ class OneSided:
 
     def snapshot(self, out: Tensor, squares: Tensor | None) -> None:
         """All weights as they are now, into `out` [P], and the sums of squares where there are any."""
-        gets = [self._weights.start_get(piece.owner, part, piece.offset) for piece, part in self._shards.cut(out)]
-        if self._squares is not None and squares is not None:
-            window = self._squares
-            gets += [window.start_get(piece.owner, part, piece.offset) for piece, part in self._shards.cut(squares)]
-        Every(gets).wait()
+        for piece, part in self._shards.cut(out):
+            self._read(self._weights, piece.owner, part, piece.offset)
+            if self._squares is not None and squares is not None:
+                self._read(self._squares, piece.owner, squares[piece.start : piece.stop], piece.offset)
 
     def used(self) -> tuple[int, float]:
         """Examples used by all, and the sum of their losses."""
         loss = float(self.accounts()[:, 0].sum())
         examples = torch.empty(1, dtype=torch.int64)
-        self._counters.start_get(0, examples, EXAMPLES).wait()
+        self._read(self._counters, 0, examples, EXAMPLES)
         return int(examples), loss
 
     def accounts(self) -> Tensor:
         """[ranks, FIGURES] float64: loss, examples, seconds of waiting, ages of shards' pushes, and their number."""
         out = torch.zeros(self._ranks * FIGURES, dtype=torch.float64)
-        self._accounts.start_get(0, out).wait()
+        self._read(self._accounts, 0, out, 0)
         return out.view(-1, FIGURES)
 
     def wish(self, why: int) -> None:
@@ -159,7 +163,7 @@ class OneSided:
 
     def landed(self, versions: Sequence[int]) -> None:
         """A push, computed from shards of these versions, has reached all of them."""
-        ages = [now - base for now, base in zip(self._count(self._one_each, VERSIONS), versions, strict=True)]
+        ages = [now - base for now, base in zip(self._versions(1), versions, strict=True)]
         self.staleness.update(ages)
         self._ages = [self._ages[0] + sum(ages), self._ages[1] + len(ages)]
 
@@ -182,11 +186,27 @@ class OneSided:
 
     def _listen(self, examples: int) -> None:
         """Count `examples`, and hear how the task stands."""
-        before, stop = self._count(torch.tensor([examples, 0]), EXAMPLES)
+        if self._free:
+            before, stop = self._count(torch.tensor([examples, 0]), EXAMPLES)
+        else:
+            before, stop = self._counters.fetch_add(0, EXAMPLES, examples), self._counters.fetch_add(0, STOP, 0)
         self.status = TaskStatus(before + examples, stop)
 
+    def _read(self, window: Window, owner: int, out: Tensor, start: int) -> None:
+        if self._free:
+            window.start_get(owner, out, start).wait()  # which gives nobody else a turn
+        else:
+            window.get(owner, out, start)
+
+    def _versions(self, more: int) -> list[int]:
+        """Add `more` to those of all shards; return what they were."""
+        pieces = self._shards.pieces
+        if self._free:
+            return self._count(torch.full([len(pieces)], more), VERSIONS)
+        return [self._counters.fetch_add(piece.owner, VERSIONS + piece.slot, more) for piece in pieces]
+
     def _count(self, more: Tensor, place: int) -> list[int]:
-        """Add `more` to the counters from `place` on; return what they were."""
+        """Add `more` to the counters of rank 0 from `place` on; return what they were."""
         before = torch.empty_like(more)
         self._counters.get_accumulate(0, more, before, place)
         counts: list[int] = before.tolist()
@@ -248,8 +268,9 @@ def opened(
     """
     check_one_sided(update)
     leads = comm.rank == 0
-    counts = torch.zeros((VERSIONS + len(shards.pieces)) * leads, dtype=torch.int64)
-    counts[EXAMPLES : EXAMPLES + 1] = used[0]
+    free = (time := virtual_time(comm)) is not None and time.free_messages
+    counts = torch.zeros(VERSIONS + len(shards.pieces if free and leads else shards.of(comm.rank)), dtype=torch.int64)
+    counts[EXAMPLES] = used[0]
     accounts = torch.zeros(comm.size * FIGURES * leads, dtype=torch.float64)
     accounts[:1] = used[1]
     with ExitStack() as stack:
@@ -263,7 +284,7 @@ def opened(
             squares_window = stack.enter_context(comm.window(_own(squares, shards, comm.rank)))
         counters, sums = (stack.enter_context(comm.window(local)) for local in (counts, accounts))
         windows = weights_window, squares_window, counters, sums
-        yield OneSided(shards, update, *windows, comm.rank, comm.size, total, limit)
+        yield OneSided(shards, update, *windows, comm.rank, comm.size, total, limit, free)
 
 
 def _own(x: Tensor, shards: Partition, rank: int) -> Tensor:

@@ -167,6 +167,11 @@ class SimulatedCommunicator:
         """Its members for that are its own: see `anabranch.comm.abilities`."""
         return self
 
+    @property
+    def free_messages(self) -> bool:
+        """Whether communication takes no time."""
+        return isinstance(self._group.links, ZeroCosts)
+
     def elapse(self, seconds: float, name: str = "computing") -> None:
         """Charge `seconds` of computing to this rank's clock; ranks whose clocks are behind it run first."""
         checks.check_seconds(seconds)
@@ -186,7 +191,7 @@ class SimulatedCommunicator:
 
     def spent(self) -> Spent:
         """Virtual seconds; or, where nothing costs any, the real ones of this rank's turns."""
-        if isinstance(self._group.links, ZeroCosts):
+        if self.free_messages:
             return Spent(self._group.scheduler.turn_seconds(self._strand), None)
         account = self._group.ledger.account(self._strand.rank)
         return Spent(account.computing, account.waiting + account.communicating)
