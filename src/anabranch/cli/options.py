@@ -25,10 +25,10 @@ class Arguments(Config):
     config: Annotated[str | None, tyro.conf.arg(metavar="FILE.toml")] = None
     """Start from a file like a run's own config.toml."""
     resume: Annotated[str | None, tyro.conf.arg(metavar="DIR")] = None
-    """Go on with the run in this folder. In step: to the same bits as if it had never stopped.
-    At their own pace: from the last checkpoint."""
+    """Resume the run in this folder from its last checkpoint.
+    Synchronous strategies end with the same bits as if they had never stopped."""
     cluster: Annotated[str | None, tyro.conf.arg(metavar="NAME|FILE.toml")] = None
-    """By whose prices --split auto decides: a file, as `anabranch calibrate` writes it, or a cluster's name as in
+    """The cluster that --split auto plans for: a file, as `anabranch calibrate` writes it, or a cluster's name as in
     `anabranch simulate`. Unless given, those of laptop, an example, with this machine's cores."""
 
 
@@ -38,7 +38,7 @@ class TrainArguments(Arguments):
 
     max_restarts: int = 0
     """How often a run goes on by itself, from its last checkpoint, when a process has died.
-    Of ranks that this command starts: --world mpi or torch."""
+    It needs ranks that this command starts: --world mpi or torch."""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -51,7 +51,7 @@ class SimulateArguments(Arguments):
     tasks_per_node: Annotated[int | None, tyro.conf.arg(metavar="INT")] = None
     """Workers on each node; as many as it has cores unless given."""
     timing_only: bool = False
-    """Charge the mathematics without doing it: times, no errors; for thousands of workers."""
+    """Predict times without training. It gives no errors, and handles thousands of workers."""
     target_error: Annotated[float | None, tyro.conf.arg(metavar="FLOAT")] = None
     """Tell the virtual time to this test error (0.05 is 5 %), which is then measured after every epoch with labels."""
     trace: Annotated[int | None, tyro.conf.arg(metavar="WORKERS")] = None

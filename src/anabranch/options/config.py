@@ -33,7 +33,7 @@ LayerObjective = Literal["contrastive", "denoising"]
 
 USUAL_VALIDATION = 0.1
 MOMENTUM = f"""\
-Of sgd. Unless given it is chosen, as --steps says: 0.9 for one process.
+Momentum of sgd. By default --steps chooses it: 0.9 for one process.
 With --steps plain it is 0 under {plain_strategies()}, as in their papers.
 --momentum 0 is plain descent, from the first epoch on."""
 
@@ -48,17 +48,17 @@ class DataOptions:
     labels: Annotated[str | None, tyro.conf.arg(metavar="COLUMN")] = None
     """Where the labels are, unless the file's own names tell: a column's name, first, last, or an array's name."""
     header: Annotated[Header | None, tyro.conf.arg(metavar="{yes,no}")] = None
-    """Whether a table of text has a row with its columns' names; what its rows tell unless given."""
+    """Whether a text table has a row of column names. By default this is detected."""
     test_fraction: float = 0.2
     """Part held out for testing, where the data have no test part of their own."""
     validation_fraction: float = 0.0
     """Part of the training examples held out to choose options by: errors are measured on it, not on the test part.
-    With --patience or --keep best these alone look at it, and it is 0.1 unless given."""
+    With --patience or --keep best it only chooses the epoch, and defaults to 0.1."""
     scale: Scale = "auto"
     """auto: to [0, 1], unless all values are; pictures in one range, tables column by column. minmax: so in any case.
     standard: mean 0, variance 1."""
     classes: Annotated[int | None, tyro.conf.arg(metavar="INT")] = None
-    """Number of classes; what the labels tell unless given."""
+    """Number of classes. By default they are counted from the labels."""
     augment: Annotated[str | None, tyro.conf.arg(metavar="TERMS")] = None
     """Change the training pictures at random, anew in every epoch: digits, photos, or terms between commas.
     rotate=15 (degrees), scale=0.12, shear=0.2 (fractions), shift=2 (pixels): up to so much either way.
@@ -87,12 +87,12 @@ class ModelOptions:
     initial_std: float = setting(Usual(0.01), "dbn")
     """Standard deviation of the initial RBM weights. 0.1 for a DBN that learns in few steps, unless given."""
     activation: Activation = setting("relu", "activation")
-    """Units of an mlp or a cnn."""
+    """Activation function of an mlp or a cnn."""
     mlp_start: Start = setting("fan-in", "mlp")
     """Initial weights of an mlp, uniform. fan-in: up to 1/sqrt(inputs) on either side of 0.
     glorot: up to sqrt(6/(inputs + outputs)), biases too. unit-interval: from 0 to 1, biases too."""
     outputs: Outputs = "softmax"
-    """Of a classifier, and so its cross-entropy. softmax: one class of all. logistic: each class for itself."""
+    """Output layer of a classifier. softmax: classes exclude each other. logistic: each has its own cross-entropy."""
 
     @cached_property
     def description(self) -> ModelDescription:
@@ -109,7 +109,7 @@ class TrainingOptions:
     """How to train: every layer of a DBN (--pretraining), or the whole of another model (back-propagation)."""
 
     epochs: int = 20
-    """Passes over the data: of each DBN layer, or of the model. The most, with --stop convergence."""
+    """Passes over the data: of each DBN layer, or of the model. An upper limit with --stop convergence."""
     batch_size: Annotated[int | None, tyro.conf.arg(metavar="INT")] = None
     """Examples of a minibatch, on each worker. 100 unless given. Less where the data are few:
     a 64th of those that are shared out, but at least 20 of one process, or 5 of a worker that steps by itself."""
@@ -117,18 +117,18 @@ class TrainingOptions:
     """Update rule, as torch has it (adamw: with --weight-decay). Convolutional networks have
     a rule, a rate and a schedule of their own, unless others are given."""
     learning_rate: float = setting(Usual(0.1), "update rule")
-    """At the start. Unless given it is chosen, as --steps says."""
+    """Initial learning rate. By default --steps chooses it."""
     steps: Steps = setting("auto", resumable=True)
-    """How a run chooses what is left open of its learning rates, momenta, minibatches and clipping.
-    suited: so that it learns with this update rule, strategy, number of workers and data.
-    plain: the defaults, whatever is trained. auto: suited, but plain of a phase whose learning rate is given."""
+    """How to choose the learning rate, momentum, minibatch and clipping that you do not give.
+    suited: to suit the update rule, strategy, number of workers and data.
+    plain: fixed defaults. auto: suited, unless you give the phase's learning rate."""
     momentum: Annotated[float | None, tyro.conf.arg(metavar="FLOAT", help=MOMENTUM)] = setting(None, "update rule")
     early_momentum: Annotated[float | None, tyro.conf.arg(metavar="FLOAT")] = None
-    """Of sgd, until --early-epochs have passed. 0.5, or --momentum where that is less, unless given."""
+    """Momentum of sgd during --early-epochs. The default is 0.5, or --momentum if that is less."""
     early_epochs: int = 5
     """Length of the early phase, in epochs."""
     schedule: Schedule = setting("constant", "update rule")
-    """Course of the learning rate over the epochs."""
+    """How the learning rate changes over the epochs."""
     warm_up: Annotated[int, tyro.conf.arg(metavar="EPOCHS")] = setting(0, "update rule")
     """Epochs in which the learning rate rises linearly, before --schedule begins."""
     clip_norm: Annotated[float | None, tyro.conf.arg(metavar="NORM")] = setting(None, "update rule")
@@ -137,41 +137,41 @@ class TrainingOptions:
     accumulate: Annotated[int, tyro.conf.arg(metavar="N")] = setting(1, "update rule")
     """Make one update for so many minibatches, by the mean of their gradients."""
     decay: Decay = "all"
-    """What the weight decay of adamw is for.
-    weights: not for biases and normalisation, whose parameters have fewer than two dimensions."""
+    """Which parameters adamw decays.
+    weights: not biases and normalisation, whose parameters have fewer than two dimensions."""
     weight_decay: float = setting(WEIGHT_DECAY, "adamw")
-    """Of adamw: times the learning rate, the part of itself by which a parameter shrinks in an update."""
+    """Weight decay of adamw. Each update shrinks a parameter by this fraction times the learning rate."""
     weight_cost: float = setting(0.0002, "dbn")
     """L2 penalty on RBM weights."""
     penalty: float = 0.0
     """L2 penalty on the weights of an mlp or a module, not on biases.
-    Its half times their squares, divided by the examples of a worker's own minibatch."""
+    The loss gains penalty / 2 times their sum of squares, divided by the size of a worker's minibatch."""
     pretraining: LayerObjective = setting("contrastive", "dbn")
     """How the layers of a dbn learn.
     contrastive: as RBMs, by contrastive divergence.
     denoising: as autoencoders, which restore corrupted examples."""
     corruption: float = setting(0.3, "dbn", "denoising")
-    """Of denoising: probability with which a value of an example is set to 0."""
+    """Probability that denoising sets an input to 0."""
     gibbs_steps: int = setting(1, "dbn", "contrastive")
     """k of CD-k and PCD-k."""
     persistent: bool = setting(False, "dbn", "contrastive")
     """Persistent contrastive divergence, with as many chains as a minibatch has examples."""
     draw: Annotated[str | None, tyro.conf.arg(metavar="PARTS")] = setting(None, "dbn", "contrastive")
-    """Binary states in place of an RBM's probabilities; one of these, or reconstruction,outputs.
+    """Sample binary states in place of an RBM's probabilities. Give one of these, or reconstruction,outputs.
     reconstruction: of the visible units in the negative phase.
     outputs: of the hidden units, from which the next layer learns."""
     stop: StopRule = "epochs"
     """epochs: a fixed number. convergence: until the error has not fallen by --tolerance for three epochs.
-    At their own pace that is the minibatches' loss, and epochs that one push has ended count as one."""
+    Asynchronous strategies watch the minibatch loss. Epochs that end with the same push count as one."""
     tolerance: float = 0.01
     """The least fall of the error that counts, as a fraction of the error."""
     patience: Annotated[int | None, tyro.conf.arg(metavar="EPOCHS")] = setting(None, "network", "in step")
     """Early stopping: end after so many epochs without a new lowest loss on the validation part.
     That is held out of the training examples (--validation-fraction)."""
     keep: Kept = setting("last", "network", "in step")
-    """Whose weights remain. best: those of the epoch with the lowest loss on the validation part."""
+    """Which weights to keep. best: those of the epoch with the lowest loss on the validation part."""
     seed: int = 0
-    """Of everything: split, initial weights, order of the data, noise."""
+    """Seed of all randomness: split, initial weights, order of the data, noise."""
     dtype: Arithmetic = "float32"
     """bf16-mixed: bfloat16 matrix products with float32 weights.
     tf32: float32, whose factors a GPU rounds to 10 bits for its products; the CPU does not.
@@ -218,7 +218,7 @@ class FineTuningOptions:
     """How to fine-tune a pretrained DBN as a classifier, by back-propagation."""
 
     finetune_epochs: int = 20
-    """Passes over the data; 0 leaves the network unsupervised. The most, with --finetune-stop convergence."""
+    """Passes over the data; 0 leaves the network unsupervised. An upper limit with --finetune-stop convergence."""
     finetune_batch_size: Annotated[int | None, tyro.conf.arg(metavar="INT")] = None
     """As --batch-size."""
     finetune_optimizer: RuleName = setting("sgd", "fine-tuning")
@@ -230,17 +230,17 @@ class FineTuningOptions:
     finetune_clip_norm: Annotated[float | None, tyro.conf.arg(metavar="NORM")] = setting(None, "fine-tuning")
     """As --clip-norm."""
     finetune_schedule: Schedule = setting("cosine", "fine-tuning")
-    """Course of the learning rate over the epochs."""
+    """How the learning rate changes over the epochs."""
     finetune_dropout: float = setting(0.0, "fine-tuning")
     """Probability with which a hidden unit is left out of a step."""
     finetune_stop: StopRule = setting("epochs", "fine-tuning")
     """convergence: until the RMS error of all patterns has not fallen by the tolerance for three epochs.
-    At their own pace that is the minibatches' loss."""
+    Asynchronous strategies watch the minibatch loss."""
     finetune_tolerance: float = setting(0.01, "fine-tuning")
     """As --tolerance."""
     finetune_strategy: Annotated[str | None, tyro.conf.arg(metavar="NAME")] = setting(None, "fine-tuning")
-    """--strategy unless given. Options of strategies are for whichever of the two has them;
-    ranks that serve one phase stand aside in the other, if that needs none."""
+    """Strategy of fine-tuning; --strategy by default. Each of the two takes the options that it knows.
+    Server ranks are idle in a phase that needs none."""
     finetune_workers: Literal["all", "one"] = setting("all", "fine-tuning")
     """one: the first worker alone, as De Filippo De Grazia et al. 2012 did."""
 
@@ -260,8 +260,8 @@ class RunOptions:
     verbose: bool = setting(False, resumable=True)
     """Show each rank's samples a second, and the share of its time in which it waited, after every epoch."""
     rules: Rules = TODAY
-    """By which files are read and scaled, and options that are left open are decided.
-    1: as in release 0.1.0, 3: as thereafter, 2: as now. Runs go on as they began."""
+    """Version of the rules that read and scale files and choose defaults.
+    2 is current. 1 and 3 are those of older runs, which keep them when resumed (docs/data.md)."""
 
 
 @dataclass(frozen=True)

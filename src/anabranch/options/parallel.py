@@ -85,7 +85,7 @@ class _Workers:
     server: Annotated[
         str,
         tyro.conf.arg(
-            help="Where the parameters of workers at their own pace are.\n"
+            help="Where asynchronous strategies keep the parameters.\n"
             "window: in MPI windows of the workers, on one node.\n"
             "ranks:S: on S ranks more, which serve them; a worker may die.\n"
             "auto: window, where a trial shows that it works; else ranks:1."
@@ -94,7 +94,7 @@ class _Workers:
     shards: Annotated[
         Placing,
         tyro.conf.arg(
-            help="Of what --server serves. contiguous: one shard an owner. hashed: shards of 1 MB, dealt out by their "
+            help="How to shard parameters. contiguous: one shard an owner. hashed: shards of 1 MB, dealt out by their "
             "hashes, as in Project Adam."
         ),
     ] = setting("contiguous", "parameter server")
@@ -113,7 +113,7 @@ class _Workers:
     copies: Annotated[
         int,
         tyro.conf.arg(
-            help="Of every shard, each on another rank that serves: with 2 or more any rank may die.\n"
+            help="Copies of every shard, each on another server rank. With 2 or more any rank may die.\n"
             "Project Adam has 3."
         ),
     ] = setting(1, "parameter server")
@@ -145,11 +145,11 @@ class _Processes:
     auto: the cheapest way for --workers processes with --batch-size examples each, by a cluster's prices.
     It decides --workers, --cut and --microbatches; the examples of an update stay as many."""
     cut: Cut = setting("units", "no parts", "split", timing=True)
-    """By what. units: every layer's; convolutional and local ones by image area.
+    """How --split cuts the network. units: within every layer; convolutional and local layers by image area.
     layers: the lower ones and the upper ones, a pipeline for --microbatches.
     examples: convolutional layers by examples, fully connected ones by units (Krizhevsky 2014)."""
     microbatches: int = setting(1, "no parts", "split", least=1, timing=True)
-    """In which a minibatch goes through a split network."""
+    """Number of pieces in which a minibatch passes through a pipeline of layers."""
     recompute: bool = setting(False, "no parts", "split", timing=True)
     """Spare memory with --microbatches: compute layers again on the way back, and do not keep what they found."""
 
