@@ -91,6 +91,12 @@ def test_rbms_around_a_server_learn_more_slowly(strategy, server, workers, rate)
     assert settled(Config().changed(strategy=strategy, server=server, workers=workers), DIGITS)["learning_rate"] == rate
 
 
+def test_filters_on_full_minibatches_are_hardly_clipped() -> None:
+    cnn = Config().changed(model="cnn")
+    runs = cnn, cnn.changed(batch_size=10), cnn.changed(strategy="downpour"), cnn.changed(model="mlp")
+    assert [settled(one, 60_000)["clip_norm"] for one in runs] == [5, 1, 1, 1]
+
+
 def test_large_data_have_the_usual_minibatch() -> None:
     assert [chosen(name, 8, 60_000)["batch_size"] for name in ("averaging", "allreduce", "downpour")] == [100, 100, 100]
 

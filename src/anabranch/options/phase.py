@@ -60,14 +60,15 @@ class PhaseOptions:
     def suited(self, trained: StepRules) -> "PhaseOptions":
         """With what was left open as it suits what is `trained`."""
         momentum = trained.momentum(self.optimizer) if self.momentum is None else self.momentum
+        batch = trained.batch() if self.batch_size is None else self.batch_size
         named = not isinstance(self.learning_rate, Usual)
         return replace(
             self,
             learning_rate=self.learning_rate if named else trained.rate(self.optimizer, self.learning_rate, momentum),
             momentum=momentum,
             early_momentum=_early(self.early_momentum, momentum),
-            batch_size=trained.batch() if self.batch_size is None else self.batch_size,
-            clip_norm=trained.clipping() if self.clip_norm is None else self.clip_norm,
+            batch_size=batch,
+            clip_norm=trained.clipping(batch) if self.clip_norm is None else self.clip_norm,
         )
 
     def settled(self, strategy: str, workers: int, examples: int, rules: Rules = TODAY) -> "PhaseOptions":

@@ -44,9 +44,11 @@ def settled(
         layerwise = config.model.description.kind == "dbn"
     of = find(config.parallel.strategy), config.parallel.workers, examples
     if layerwise:
-        trained: StepRules = RBMStepRules(*of, 0.0, config.training.persistent, variance, config.layout.servers > 0)
+        trained: StepRules = RBMStepRules(
+            *of, persistent=config.training.persistent, variance=variance, served=config.layout.servers > 0
+        )
     else:  # filters see small parts of a picture
-        trained = StepRules(*of, 0.0 if config.model.description.of_pictures else offset)
+        trained = StepRules(*of, convolutional=True) if config.model.description.of_pictures else StepRules(*of, offset)
     few = layerwise and config.training.epochs * max(USUAL_STEPS, examples // USUAL_BATCH) < FEW_STEPS
     return replace(
         config,

@@ -3,7 +3,8 @@
 They are chosen together, by what is known before a run begins. `benchmarks/README.md` has what they reach.
 
 - A gradient of back-propagation longer than 1 is scaled down to that. One of a few examples, of inputs with outliers or
-  through several layers would else now and then be a leap that leaves all units of a layer dead.
+  through several layers would else now and then be a leap that leaves all units of a layer dead. Those of
+  filters on full minibatches are longer without being leaps: they may have a length of 5.
 - Workers that step alone have a minibatch as large as an epoch of their own wants, but at least 5 examples: with fewer
   each step is mostly noise. Where all make one step together, they share out the minibatch of one process.
 - Where updates gain a momentum when workers meet, a worker's own is the less for it, for the two multiply.
@@ -45,7 +46,7 @@ USUAL_BATCH = 100  # Hinton's guide, section 6
 USUAL_STEPS = 64  # an epoch of few examples, where the batch size is ours to choose
 LEAST_ALONE = 5  # examples of a worker's own step
 _MOMENTUM = 0.9  # Hinton's guide, section 9
-_CLIPPED = 1.0
+_CLIPPED, _CLIPPED_FILTERS = 1.0, 5.0
 _RATES: dict[RuleName, float] = {"adam": 0.001, "adamw": 0.001, "adagrad": 0.02}  # where sgd has 0.1 or so
 _LATE, _PUNCTUAL = 10, 3.0  # workers for whose late updates the usual rate suits; most times that, for fewer
 _SERVED = 4  # workers of an RBM around a server, for which the usual rate suits
@@ -67,12 +68,14 @@ class StepRules:
         workers: that share the examples.
         examples: of all.
         offset: squared length of their mean.
+        convolutional: whether the network is.
     """
 
     entry: Entry
     workers: int
     examples: int
     offset: float = 0.0
+    convolutional: bool = False
 
     @property
     def sluggish(self) -> bool:
@@ -98,9 +101,12 @@ class StepRules:
         gained = (self.entry.gain or self.workers) if self.entry.steps == "in rounds" else 1
         return round(max(0.0, 1 - (1 - _MOMENTUM) * gained), 3)
 
-    def clipping(self) -> float | None:
-        """The greatest norm of a gradient."""
-        return _CLIPPED if self.entry.ruled and self.entry.steps != "otherwise" else None
+    def clipping(self, batch: int) -> float | None:
+        """The greatest norm of the gradient of so many examples."""
+        if not self.entry.ruled or self.entry.steps == "otherwise":
+            return None
+        steady = self.convolutional and batch >= USUAL_BATCH and self.entry.steps in ("together", "alone")
+        return _CLIPPED_FILTERS if steady else _CLIPPED
 
     def batch(self) -> int:
         """Examples of a minibatch, on each worker."""
@@ -160,7 +166,7 @@ class RBMStepRules(StepRules):
         """As of a network, but none with persistent chains."""
         return 0.0 if self.persistent else super().momentum(rule)
 
-    def clipping(self) -> float | None:
+    def clipping(self, batch: int) -> float | None:  # noqa: ARG002 - as a network is asked
         """None: an average over both phases knows no leaps."""
         return None
 
