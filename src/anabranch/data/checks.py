@@ -80,7 +80,7 @@ def check_unit_interval(examples: Examples, name: str) -> None:
         raise DataError(
             f"the values of {name} run from {low:g} to {high:g} (row {first} is the first outside [0, 1]), "
             f"but Bernoulli units take values in [0, 1]: use {flag('scale')} minmax, or {flag('units')} gaussian "
-            f"with {flag('scale')} standard and a tenth of the learning rate."
+            f"with {flag('scale')} standard."
         )
 
 

@@ -1,26 +1,26 @@
 """How `BernoulliRBM` trains: whole epochs under a strategy, or one step."""
 
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 
 import torch
 from torch import Tensor
 
 from anabranch.comm.base import Communicator
-from anabranch.comm.simulated import SimulatedWorld
 from anabranch.data.transfer import moved
 from anabranch.errors import DivergedError
 from anabranch.estimators.notes import Notes
-from anabranch.estimators.parameters import suited_threads
+from anabranch.estimators.workers import Workers
 from anabranch.models import RBM
 from anabranch.objectives import Objective
 from anabranch.objectives.layerwise import contrastive_divergence
 from anabranch.objectives.numerics import Numerics
 from anabranch.optim import Rule
 from anabranch.seeding import derive_seed
-from anabranch.strategies import EpochReport, FixedEpochs, Shard, Strategy, Task, carry_out
+from anabranch.strategies import EpochReport, FixedEpochs, Strategy, Task, carry_out
 from anabranch.strategies.shard import Rows
+from anabranch.training.drive import using_threads
 from anabranch.training.placed import placed
 from anabranch.types import Batch
 
@@ -32,24 +32,22 @@ class Learner:
     Attributes:
         strategy: of whole epochs.
         rule: of one step.
-        workers: simulated ones, of whole epochs.
+        workers: of whole epochs.
         batch_size: of each worker.
         k: Gibbs steps.
         chains: persistent chains of each worker, with binary visible units; 0: the chains start at the data.
         weight_cost: L2 penalty on the weights.
         numerics: of the arithmetic, and where it is done.
-        shuffle: whether every epoch has an order of its own; else it is that of the data.
     """
 
     strategy: Strategy
     rule: Rule
-    workers: int
+    workers: Workers
     batch_size: int
     k: int
     chains: int
     weight_cost: float
     numerics: Numerics
-    shuffle: bool
 
     def silent(self, rbm: RBM) -> Tensor:
         """Hidden states of the chains [chains, hidden], before the first step: all zero."""
@@ -63,20 +61,18 @@ class Learner:
         Raises:
             DivergedError: its loss or weights became infinite or NaN.
         """
+        shown = placed(rows, self.numerics.device)
 
         def program(comm: Communicator) -> tuple[RBM, Tensor]:
             rbm = RBM.of(start.weight, start.visible_bias, start.hidden_bias).to(self.numerics.device)
             objective = self._objective(rbm)
             notes = Notes(say=partial(say, rbm) if say and comm.rank == 0 else None)
-            shard = Shard.of(placed(rows, self.numerics.device), comm, self.batch_size, seed, self.numerics.patterns)
-            if not self.shuffle:
-                shard = replace(shard, members=shard.members.sort().values, ordered=True)
+            shard = self.workers.shard(shown, comm, self.batch_size, seed, self.numerics.patterns)
             task = Task(objective, shard, FixedEpochs(epochs), seed=derive_seed(seed, comm.rank), monitor=notes)
             carry_out(self.strategy, task, comm, notes)
             return rbm.cpu(), _states(objective, rbm)
 
-        with self.numerics.in_force(), suited_threads((start.visible, start.hidden), self.batch_size):
-            return SimulatedWorld(self.workers).run(program)[0]
+        return self.workers.run(program, self.numerics, self.workers.threads(start, self.batch_size))[0]
 
     def step(
         self, rbm: RBM, batch: Batch, states: Tensor, velocity: Tensor | None, seed: int
@@ -93,7 +89,7 @@ class Learner:
             chains.copy_(states)
         optimizer = self.rule.build(objective.weights)
         optimizer.restore({} if velocity is None else {"momentum_buffer": velocity})
-        with self.numerics.in_force(), suited_threads((rbm.visible, rbm.hidden), len(batch)):
+        with self.numerics.in_force(), using_threads(self.workers.threads(rbm, len(batch))):
             objective.descend(moved(batch, device), optimizer)
         if not objective.is_finite():
             raise DivergedError("the weights became infinite or NaN")

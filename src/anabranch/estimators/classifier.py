@@ -2,7 +2,6 @@
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
-from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
 from math import inf
@@ -16,7 +15,6 @@ from torch import Tensor, nn
 from torch.nn.functional import logsigmoid
 
 from anabranch.comm.base import Communicator
-from anabranch.comm.simulated import SimulatedWorld
 from anabranch.errors import UsageError
 from anabranch.estimators.holdout import Best, HeldOut, divided
 from anabranch.estimators.namesakes import course, rate_name
@@ -32,13 +30,13 @@ from anabranch.estimators.parameters import (
     real,
     real_or_none,
     strategy_name,
-    suited_threads,
     whole,
     with_rule,
 )
 from anabranch.estimators.persistence import Kept
 from anabranch.estimators.rows import Labelled, Matrix, as_tensor, fill, rows_of, tell_range, weights_of
 from anabranch.estimators.targets import all_classes, as_numbers, checked_targets, classes_in
+from anabranch.estimators.workers import Workers
 from anabranch.evaluation.guessing import AgainstGuessing, loss_of_guessing
 from anabranch.kernels import Array
 from anabranch.objectives import Outputs
@@ -52,13 +50,13 @@ from anabranch.strategies import (
     EpochReport,
     FixedEpochs,
     Patience,
-    Shard,
     Stopping,
     Strategy,
     TaskState,
 )
 from anabranch.strategies.catalogue import find
 from anabranch.strategies.shard import Rows
+from anabranch.training.build import build_network
 from anabranch.training.device import with_device
 from anabranch.training.placed import placed
 from anabranch.training.plans import FINE_TUNING, Phase
@@ -237,7 +235,7 @@ class NetworkClassifier(ClassifierMixin, Kept, BaseEstimator, ABC):
         warm: bool = False,
     ) -> tuple[nn.Module, list[Notes]]:
         """The network as the first worker has it in the end, or at its best on examples `held` out; what all noted."""
-        numerics = config.training.numerics
+        numerics, workers = config.training.numerics, Workers(config.parallel.workers, bool(self.shuffle))
         shown = placed(self._shown(rows, config), numerics.device)
         few = len(rows) < TRIAL
         watch = None if few or rows.labels is None else self._watch(config, rows.labels, phase)
@@ -246,9 +244,7 @@ class NetworkClassifier(ClassifierMixin, Kept, BaseEstimator, ABC):
             restored = {self._TASK: states[comm.rank]} if states else None
             notes = Notes(restored=restored, keep=keep, say=self._say if self.verbose and not comm.rank else None)
             network = begin(comm, notes).to(numerics.device)
-            shard = Shard.of(shown, comm, phase.batch, config.training.seed, numerics.weights)
-            if not self.shuffle:
-                shard = replace(shard, members=shard.members.sort().values, ordered=True)
+            shard = workers.shard(shown, comm, phase.batch, config.training.seed, numerics.weights)
             measure = partial(held.errors, network, comm.rank, comm.size) if held else None
             if held and comm.rank == 0:
                 wrong, examples = held.errors(network)
@@ -259,10 +255,9 @@ class NetworkClassifier(ClassifierMixin, Kept, BaseEstimator, ABC):
                 notes.best.restore()
             return network.cpu(), notes
 
-        model = config.model.description
-        threads = suited_threads(model.sizes, phase.batch) if model.layered else nullcontext()
-        with numerics.in_force(), threads:
-            results = SimulatedWorld(config.parallel.workers).run(program)
+        with torch.device("meta"):
+            outline = build_network(config.model, 0, numerics)
+        results = workers.run(program, numerics, workers.threads(outline, phase.batch))
         return results[0][0], [notes for _, notes in results]
 
     def _watch(self, config: Config, labels: Tensor, phase: Phase[Supervision]) -> AgainstGuessing:

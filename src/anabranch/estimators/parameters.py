@@ -1,15 +1,13 @@
 """Parameters of estimators, checked when `fit` begins, for `__init__` only stores; errors in scikit-learn's manner."""
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import fields, is_dataclass, replace
-from itertools import pairwise
 from math import inf
 from numbers import Integral, Real
 from typing import Any, Literal, cast, get_args
 
 import numpy as np
-import torch
 from sklearn.utils import check_random_state, check_scalar
 
 from anabranch.errors import AnabranchError, DivergedError, UsageError, unknown_name
@@ -17,7 +15,6 @@ from anabranch.objectives import Precision
 from anabranch.optim import Rule
 from anabranch.strategies import CATALOGUE, Strategy
 from anabranch.strategies.catalogue import name_of
-from anabranch.system.launch import useful_threads
 
 Arithmetic = Literal["input", Precision]
 """input: that of X where it is float32 or float64, else float64; bf16-mixed: bfloat16 products, float32 weights."""
@@ -171,17 +168,3 @@ def _undone(estimator: object) -> Iterator[None]:
         vars(estimator).clear()
         vars(estimator).update(before)
         raise
-
-
-@contextmanager
-def suited_threads(sizes: Sequence[int], batch: int) -> Iterator[None]:
-    """Give torch one thread where steps of `batch` examples through layers of `sizes` are too short to share.
-
-    Elsewhere, and afterwards, it has those that it had before.
-    """
-    before = torch.get_num_threads()
-    torch.set_num_threads(useful_threads(sum(below * above for below, above in pairwise(sizes)), batch, before))
-    try:
-        yield
-    finally:
-        torch.set_num_threads(before)

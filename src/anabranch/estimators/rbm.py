@@ -30,6 +30,7 @@ from anabranch.estimators.parameters import (
 )
 from anabranch.estimators.persistence import Kept
 from anabranch.estimators.rows import CHUNK, Matrix, as_tensor, rows_of, tell_range
+from anabranch.estimators.workers import Workers
 from anabranch.kernels import Array
 from anabranch.models import RBM
 from anabranch.optim import Rule
@@ -215,13 +216,12 @@ class BernoulliRBM(ClassNamePrefixFeaturesOutMixin, TransformerMixin, Kept, Base
         return Learner(
             strategy=chosen(self.strategy, named),
             rule=rule,
-            workers=workers,
+            workers=Workers(workers, bool(self.shuffle)),
             batch_size=fitting(batch, examples, workers),
             k=whole(self, "gibbs_steps", 1),
             chains=batch if choice(self, "algorithm", Algorithm) == "pcd" else 0,
             weight_cost=real(self, "weight_cost"),
             numerics=config.training.numerics,
-            shuffle=bool(self.shuffle),
         )
 
     def _initial(self, chance: np.random.RandomState, x: Any) -> RBM:

@@ -33,7 +33,7 @@ from anabranch.simulate.plan import make_stage, unpriced
 from anabranch.simulate.stage import Stage
 from anabranch.system.started import joinable_ranks, own_rank, refuse_torchrun, started_ranks, torch_ranks
 from anabranch.training.device import with_device
-from anabranch.training.drive import drive, set_up
+from anabranch.training.drive import drive, set_up, using_threads
 from anabranch.training.run import ResolvedRun
 from anabranch.training.world import agreed, join, with_world
 
@@ -70,13 +70,9 @@ def fitted(
             display.say(missing)
         return run_folder(run.config, cluster, resume=resume)
 
-    threads = torch.get_num_threads()
-    try:
-        with given.in_training(config):
-            run, folder = set_up(config, comm, display, lambda one: resolved(one, given, cores, display), folder_of)
-            return _trained(run, folder, display, comm, stage_of(run), given, history)
-    finally:
-        torch.set_num_threads(threads)
+    with using_threads(torch.get_num_threads()), given.in_training(config):  # resolving sets the run's own
+        run, folder = set_up(config, comm, display, lambda one: resolved(one, given, cores, display), folder_of)
+        return _trained(run, folder, display, comm, stage_of(run), given, history)
 
 
 def _trained(

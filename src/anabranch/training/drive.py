@@ -102,16 +102,35 @@ def drive(
     world, comm = (where, None) if isinstance(where, SimulatedWorld) else (None, where)
     if comm is not None:
         comm.barrier()  # the clock of rank 0 must not run while the others load the data
-    torch.set_num_threads(run.threads)
     leads, watched = comm is None or comm.rank == 0, watched or run.config.run.test_each_epoch
     holding = folder.held() if folder and leads else nullcontext()
     listening = StopFlag().listening(announce=leads) if folder else nullcontext(StopFlag())
-    with _without_faint_numbers(), holding, listening as stop, closing(display):
+    with holding, listening as stop, closing(display):
         trainer = Trainer(run, folder, display, stop, staged, world is not None, watched, read)
-        if comm is not None:
-            return trainer.run(comm) or {}
-        with warning_of_contention(run.threads, display):
-            return first_result((world or SimulatedWorld(run.ranks)).run(trainer.run))
+        results = on_ranks(trainer.run, where or SimulatedWorld(run.ranks), run.threads, display)
+    return (results[0] or {}) if comm else first_result(results)
+
+
+def on_ranks(
+    program: Callable[[Communicator], R], where: Communicator | SimulatedWorld, threads: int, display: Display
+) -> list[R]:
+    """What `program` returns on the ranks that this process holds: all of a simulated world, or its own."""
+    with using_threads(threads), _without_faint_numbers():
+        if not isinstance(where, SimulatedWorld):
+            return [program(where)]
+        with warning_of_contention(threads, display):
+            return where.run(program)
+
+
+@contextmanager
+def using_threads(threads: int) -> Iterator[None]:
+    """Give torch so many threads for a while."""
+    before = torch.get_num_threads()
+    torch.set_num_threads(threads)
+    try:
+        yield
+    finally:
+        torch.set_num_threads(before)
 
 
 @contextmanager

@@ -23,9 +23,10 @@ class Between(IntEnum):
     ENTRY = 100  # what the primary has done to a shard, for its other holders to do likewise
     COPY = 101  # the whole shard, to a new holder
     KEPT = 102  # to the primary: this holder has all up to the entry `sequence`
-    GATHER = 103  # from the first server: tell me of the whole shard
+    GATHER = 103  # from the first server: tell me the shard's weights
     CLOSE = 104  # all workers have ended
     ADVANCE = 105  # pushes have the learning rate of `epoch` from now on
+    GATHER_STATE = 106  # as GATHER, with the state of the update rule
 
 
 @dataclass(frozen=True)

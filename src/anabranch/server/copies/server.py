@@ -111,7 +111,7 @@ class CopyServer:
         self._epoch = max(self._epoch, epoch)
         self._tell_servers(Order(Between.ADVANCE, epoch=epoch))
         left, asked = deque(range(len(self._shards.pieces))), dict[int, int]()
-        question = Order(Between.GATHER, number=whole)
+        question = Order(Between.GATHER_STATE if whole else Between.GATHER)
         while left:
             shard = left.popleft()
             server = self._holders.primary(shard)
@@ -166,9 +166,10 @@ class CopyServer:
                 self.copies.keeps(source, order)
             case Between.ADVANCE:
                 self._epoch = max(self._epoch, order.epoch)
-            case Between.GATHER:
+            case Between.GATHER | Between.GATHER_STATE:
                 self.bury(self._holders.before(order.piece, self._comm.rank))
-                self.copies[order.piece].parcel(whole=bool(order.number)).send(self._outbox, source, Tag.GATHERED)
+                parcel = self.copies[order.piece].parcel(whole=order.kind == Between.GATHER_STATE)
+                parcel.send(self._outbox, source, Tag.GATHERED)
             case _:
                 self.bury(self._holders.before(order.piece, source))
                 self.copies.follow(source, order)
