@@ -38,7 +38,7 @@ from anabranch.cluster import Cluster, Link, load_cluster
 from anabranch.comm.abilities import VirtualTime, virtual_time
 from anabranch.strategies import Hosting
 from anabranch.strategies.catalogue import find, strategy
-from anabranch.system.launch import cores
+from anabranch.system.cores import cores
 from harness import report
 from harness.decoder import Decoder, cross_entropy
 from harness.text import Windows, sources, spread

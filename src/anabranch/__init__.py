@@ -16,9 +16,11 @@ if TYPE_CHECKING:
     from anabranch.estimators import MLPClassifier as MLPClassifier
     from anabranch.fitting import Epoch as Epoch
     from anabranch.fitting import Fit as Fit
+    from anabranch.fitting import Spread as Spread
     from anabranch.fitting import fit as fit
     from anabranch.fitting import mpi as mpi
     from anabranch.fitting import simulated as simulated
+    from anabranch.fitting import spread as spread
     from anabranch.fitting import task as task
     from anabranch.optim import Rule as Rule
     from anabranch.strategies import ADMM as ADMM
@@ -48,7 +50,7 @@ _STRATEGIES = (
     *("Hogwild", "PostLocal", "ProjectAdam", "SampledAveraging", "Sandblaster", "Strategy", "Task"),
 )
 _PUBLIC = {
-    **dict.fromkeys(("Epoch", "Fit", "fit", "mpi", "simulated", "task"), "anabranch.fitting"),
+    **dict.fromkeys(("Epoch", "Fit", "Spread", "fit", "mpi", "simulated", "spread", "task"), "anabranch.fitting"),
     **dict.fromkeys(("BernoulliRBM", "CNNClassifier", "DBNClassifier", "MLPClassifier"), "anabranch.estimators"),
     **dict.fromkeys(_STRATEGIES, "anabranch.strategies"),
     **dict.fromkeys(("Dataset", "load"), "anabranch.data"),

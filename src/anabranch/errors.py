@@ -99,6 +99,10 @@ class PeerLost(CommunicationError):
         super().__init__(sentence or usual)
 
 
+class RankFailed(CommunicationError):
+    """Another rank has raised an exception, which ends the work of all; their processes live on."""
+
+
 class RunLost(AnabranchError):
     """A process has died, and the run with it: it can go on from its last checkpoint.
 

@@ -4,12 +4,9 @@ import json
 import sys
 from pathlib import Path
 
-import pytest
-
-sys.path.insert(0, str(Path(__file__).parent.parent / "comm"))
-
 import group_collectives
 import group_training
+import pytest
 from launching import find_mpirun, run_mpi
 
 pytestmark = pytest.mark.skipif(find_mpirun() is None, reason="no mpirun beside this Python or on the path")

@@ -128,7 +128,8 @@ class _Running:
         place = str(ROOT / block.page)
         code = compile("\n" * block.line + block.text, place, "exec")  # its line numbers are the page's
         with self._reported(block, block.line, ()):
-            exec(code, self.module.__dict__)
+            if "\n# needs " not in block.text:  # a tool that the tests do not install
+                exec(code, self.module.__dict__)
 
     def toml(self, block: Block) -> None:
         """A cluster, or options of a run."""

@@ -1,14 +1,10 @@
 """docs/extending.md: its strategies learn, and keep their contracts in all worlds."""
 
 import json
-import sys
 from pathlib import Path
 from typing import Any
 
 import pytest
-
-sys.path.insert(0, str(Path(__file__).parents[1] / "comm"))
-
 import torch
 from launching import find_mpirun, run_mpi
 from markdown_pages import texts

@@ -2,13 +2,8 @@
 
 import json
 import re
-import sys
-from pathlib import Path
 
 import pytest
-
-sys.path.insert(0, str(Path(__file__).parents[1] / "comm"))
-
 from launching import find_mpirun
 from markdown_pages import texts
 from running import Done, Ran

@@ -10,7 +10,6 @@ import pytest
 
 from anabranch.doctor.bounded import Ended, run_bounded
 from anabranch.doctor.look import (
-    core_limit,
     gpus_on,
     kind,
     look_around,
@@ -20,6 +19,7 @@ from anabranch.doctor.look import (
     look_at_storage,
     look_at_torch,
 )
+from anabranch.system.cores import core_limit
 
 SAYS_ITS_NUMBER = "echo $$ > partial; mv partial pid; sleep 100"
 

@@ -2,7 +2,6 @@
 
 import copy
 import json
-import sys
 import threading
 from functools import partial
 from pathlib import Path
@@ -11,12 +10,9 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from launching import find_mpirun, run_mpi
 from torch import Tensor, nn
 from torch.nn import functional as F
-
-sys.path.insert(0, str(Path(__file__).parent.parent / "comm"))
-
-from launching import find_mpirun, run_mpi
 
 import anabranch
 from anabranch import Epoch, Rule

@@ -1,7 +1,6 @@
 """Ctrl-C ends `fit` with the epoch, where no folder keeps what was learnt."""
 
 import signal
-import sys
 import weakref
 from pathlib import Path
 from typing import Any
@@ -9,11 +8,8 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from torch import nn
-
-sys.path.insert(0, str(Path(__file__).parent.parent / "comm"))
-
 from launching import find_mpirun, run_mpi
+from torch import nn
 
 import anabranch
 from anabranch import Epoch

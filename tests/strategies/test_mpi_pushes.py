@@ -1,14 +1,10 @@
 """What becomes of concurrent pushes on MPI: additions are all kept, puts are not."""
 
 import json
-import sys
 from pathlib import Path
 from typing import Any
 
 import pytest
-
-sys.path.insert(0, str(Path(__file__).parent.parent / "comm"))
-
 from launching import find_mpirun, run_mpi
 from mpi_pushes import TIMES
 

@@ -1,13 +1,9 @@
 """Workers that share memory on MPI: the same bits where one works, and a death under ULFM."""
 
 import json
-import sys
 from pathlib import Path
 
 import pytest
-
-sys.path.insert(0, str(Path(__file__).parent.parent / "comm"))
-
 from launching import find_mpirun, run_mpi
 from mpi_shared_replica import EPOCHS, WORKERS, crew
 

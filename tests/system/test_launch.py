@@ -13,7 +13,8 @@ import pytest
 from anabranch.comm.simulated import SimulatedWorld
 from anabranch.comm.tensors import share_text
 from anabranch.errors import RunLost
-from anabranch.system.launch import Ending, mpirun_command, run_local, share_of_cores, supervise, useful_threads
+from anabranch.system.cores import share_of_cores, useful_threads
+from anabranch.system.launch import Ending, mpirun_command, run_local, supervise
 from anabranch.system.reports import Report, tell_folder
 
 

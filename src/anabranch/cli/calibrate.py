@@ -27,8 +27,9 @@ from anabranch.comm.tensors import share_text
 from anabranch.errors import UsageError
 from anabranch.objectives import Precision
 from anabranch.records.progress import Silence, make_display
+from anabranch.system.cores import cores
 from anabranch.system.files import make_writable_folder, write_text
-from anabranch.system.launch import NOTHING_KEPT, cores, find_mpirun, run_mpirun
+from anabranch.system.launch import NOTHING_KEPT, find_mpirun, run_mpirun
 from anabranch.system.others import LoadWatch, disturbance
 from anabranch.system.started import own_rank, started_ranks
 from anabranch.training.device import measured_rates

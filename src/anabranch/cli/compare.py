@@ -33,8 +33,9 @@ from anabranch.options.tables import stored_config, updated
 from anabranch.records.folder import RunFolder
 from anabranch.records.progress import Silence, make_display
 from anabranch.simulate.relative import unused_network
+from anabranch.system.cores import cores
 from anabranch.system.files import make_folder, write_json
-from anabranch.system.launch import cores, find_mpirun
+from anabranch.system.launch import find_mpirun
 from anabranch.system.output import say
 from anabranch.system.signals import StopFlag
 from anabranch.system.started import started_ranks

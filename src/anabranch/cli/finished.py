@@ -8,7 +8,7 @@ from anabranch.errors import UsageError
 from anabranch.finished.trained import Trained
 from anabranch.options.config import Config
 from anabranch.records.whereabouts import is_path
-from anabranch.system.launch import cores
+from anabranch.system.cores import cores
 from anabranch.system.started import started_ranks
 from anabranch.wording import quoted
 

@@ -11,6 +11,7 @@ import traceback
 import warnings
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from itertools import pairwise
 from typing import TextIO
 
 from anabranch import __version__
@@ -19,7 +20,7 @@ from anabranch.notices import Notice
 from anabranch.system.launch import AT_ONCE, NOTHING_KEPT
 from anabranch.system.output import silence_stdout, spell_strange_letters
 from anabranch.system.reports import Report
-from anabranch.system.started import leave_step, own_rank, started_ranks, torch_ranks
+from anabranch.system.started import IN_ONE_PROCESS, leave_step, on_its_own, own_rank, started_ranks, torch_ranks
 
 REPEAT_SECONDS = 0.5
 COMMANDS = (
@@ -78,6 +79,13 @@ def main(argv: Sequence[str] | None = None) -> int:
     os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
     leave_step()
     spell_strange_letters()
+    if os.environ.get("MPLBACKEND", "").startswith("module://"):  # a notebook's, which this environment may not have
+        del os.environ["MPLBACKEND"]
+    with on_its_own(_value_of("--world", arguments) in IN_ONE_PROCESS):
+        return _exit_code(arguments)
+
+
+def _exit_code(arguments: list[str]) -> int:
     try:
         with notices_as_lines():
             return _command(arguments)
@@ -236,3 +244,9 @@ def notices_as_lines() -> Iterator[None]:
         warnings.showwarning = show
         warnings.simplefilter("always", Notice)
         yield
+
+
+def _value_of(option: str, arguments: Sequence[str]) -> str | None:
+    """What `option` is given last, for those who must know before all are parsed."""
+    words = [part for word in arguments for part in (word.split("=", 1) if word.startswith("--") else [word])]
+    return dict(pairwise(words)).get(option)

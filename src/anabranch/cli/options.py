@@ -39,6 +39,11 @@ class TrainArguments(Arguments):
     max_restarts: int = 0
     """How often a run goes on by itself, from its last checkpoint, when a process has died.
     It needs ranks that this command starts: --world mpi or torch."""
+    auto_resume: tyro.conf.FlagCreatePairsOff[bool] = False
+    """Resume the run in --out if there is one, else begin it: for jobs that are started again with the same command.
+    Implied where torchrun or Slurm has restarted the command."""
+    overwrite: tyro.conf.FlagCreatePairsOff[bool] = False
+    """Replace the run in --out. Other files in that folder are kept."""
 
 
 @dataclasses.dataclass(frozen=True)

@@ -24,8 +24,8 @@ from anabranch.experiments.results import has_whole_results, left_out, write_res
 from anabranch.experiments.runner import Runner
 from anabranch.options.config import Arithmetic
 from anabranch.records.folder import RunFolder
+from anabranch.system.cores import cores
 from anabranch.system.files import make_folder
-from anabranch.system.launch import cores
 from anabranch.system.output import say
 from anabranch.system.signals import StopFlag
 from anabranch.system.started import started_ranks

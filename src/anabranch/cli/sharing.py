@@ -12,7 +12,7 @@ from anabranch.options.config import Config
 from anabranch.records.progress import Silence, make_display
 from anabranch.simulate.automatic import as_options, choice, decided
 from anabranch.simulate.sharing import describe_choice
-from anabranch.system.launch import cores
+from anabranch.system.cores import cores
 from anabranch.system.started import own_rank, started_ranks, torch_ranks
 from anabranch.wording import COLUMNS, counted, wrapped
 

@@ -32,9 +32,9 @@ from anabranch.simulate.stage import Stage
 from anabranch.simulate.sweep import learning_table, parse_counts, timing_table, traced_count
 from anabranch.simulate.timing import timed_tasks
 from anabranch.simulate.trace import write_trace
+from anabranch.system.cores import cores
 from anabranch.system.environment import environment
 from anabranch.system.files import make_folder, write_json, write_text
-from anabranch.system.launch import cores
 from anabranch.system.output import say
 from anabranch.system.started import started_ranks
 from anabranch.training.data import load_data

@@ -12,28 +12,37 @@ from anabranch.cli.pages import write_page
 from anabranch.cli.restarting import check_restarts, restarting
 from anabranch.cli.sharing import for_ranks, is_open, shared_out
 from anabranch.comm.base import Communicator
-from anabranch.comm.processes import processes
+from anabranch.comm.processes import PROCESSES, processes
 from anabranch.errors import AnabranchError, Interrupted, PeerLost, RunLost, UsageError
+from anabranch.notices import notice
 from anabranch.options.config import Config
 from anabranch.records.checkpoint import numbered
-from anabranch.records.folder import RunFolder, default_path, resumed_config, saved_config
+from anabranch.records.folder import RunFolder, claimed_path, resumed_config, saved_config
 from anabranch.records.progress import Display, Standby, make_display
 from anabranch.records.summary import sentences
 from anabranch.records.whereabouts import check_there
 from anabranch.simulate.automatic import agreed, decisions
-from anabranch.system.environment import environment
-from anabranch.system.files import write_json
 from anabranch.system.launch import run_local, run_mpirun
 from anabranch.system.reports import Report, tell_folder
 from anabranch.system.signals import how_to_stop
-from anabranch.system.started import joinable_ranks, own_rank, refuse_torchrun, torch_ranks
+from anabranch.system.started import (
+    announced_ranks,
+    idle_tasks,
+    joinable_ranks,
+    may_be_restarted,
+    own_rank,
+    refuse_torchrun,
+    restarted,
+    started_ranks,
+    torch_ranks,
+)
 from anabranch.training.data import check_noted, load_data
 from anabranch.training.device import tell_moved
 from anabranch.training.divided import named
 from anabranch.training.drive import drive, set_up
 from anabranch.training.resolve import resolve
 from anabranch.training.run import ResolvedRun, living
-from anabranch.training.world import join, with_world
+from anabranch.training.world import own_cores, with_world
 from anabranch.wording import quoted
 
 DESCRIPTION = """\
@@ -60,13 +69,18 @@ def main(arguments: Sequence[str]) -> int:
         AnabranchError: every foreseen failure.
     """
     options = parse(arguments, "anabranch train", DESCRIPTION, TrainArguments)
+    if folder_to_resume := _to_resume(options):
+        arguments = [*(word for word in arguments if word != "--overwrite"), f"--resume={folder_to_resume}"]
+        options = parse(arguments, "anabranch train", DESCRIPTION, TrainArguments)
     config = as_config(options)
     undecided = is_open(config)
     if options.cluster is not None and not undecided:
         raise UsageError(
             "--cluster has the prices for --split auto, and nothing else here asks for them: leave it out."
         )
-    if options.resume is None and config.run.out and own_rank() == 0:  # which makes the folder
+    if (
+        options.resume is None and not options.overwrite and config.run.out and own_rank() == 0
+    ):  # which makes the folder
         RunFolder(Path(config.run.out)).check_free()
     if options.resume is not None:
         folder = RunFolder(Path(options.resume))
@@ -76,19 +90,42 @@ def main(arguments: Sequence[str]) -> int:
         config = shared_out(config, options.cluster)
     if config.parallel.world == "mpi":
         refuse_torchrun(shlex.join(["anabranch", "train", *arguments]))
-    config = with_world(config)
+    chosen, config = config.parallel.world != "auto", with_world(config)
+    if not chosen and config.parallel.world not in PROCESSES:
+        _tell_unjoined()
     given = for_ranks(arguments, config) if undecided else arguments
     words = ["train", *given, "--world", config.parallel.world]
     if start := _launcher(config):
         check_restarts(options.max_restarts, starting=True)
         return restarting(start, words, options.max_restarts, options.resume)
     check_restarts(options.max_restarts, starting=False)
-    return _run(config, resume=options.resume is not None, undecided=undecided)
+    return _run(config, resume=options.resume is not None, overwrite=options.overwrite, undecided=undecided)
+
+
+def _to_resume(options: TrainArguments) -> str | None:
+    """The folder of a run that goes on although --resume does not name it."""
+    out = options.run.out
+    if options.overwrite and (options.auto_resume or options.resume):
+        raise UsageError("--overwrite begins a run anew, and does not go with resuming it: leave one out.")
+    if out is None and options.resume is None and (options.auto_resume or options.overwrite):
+        raise UsageError("--auto-resume and --overwrite are about the run's folder: give --out, too.")
+    again = restarted() if options.overwrite else options.auto_resume or may_be_restarted()
+    return out if again and out and options.resume is None and RunFolder(Path(out)).config.is_file() else None
+
+
+def _tell_unjoined() -> None:
+    """Say how to use the processes that a scheduler has provided."""
+    if tasks := idle_tasks():
+        notice(
+            f"this job has {tasks} tasks, and one process trains: to use all, run  srun --mpi=pmix anabranch train …"
+        )
+    elif ranks := announced_ranks():
+        notice(f"each of {ranks} processes trains alone: to join them, run  torchrun -m anabranch train …")
 
 
 def _launcher(config: Config) -> Callable[[Sequence[str]], int] | None:
     """What starts the ranks of a run by a command's words; None where it is one process, or they have been started."""
-    if config.parallel.world == "mpi" and joinable_ranks() < config.layout.ranks:
+    if config.parallel.world == "mpi" and not started_ranks() and joinable_ranks() < config.layout.ranks:
         serving, each = config.layout.servers, config.layout.span
         first = config.layout.ranks - config.parallel.data_servers
 
@@ -101,17 +138,18 @@ def _launcher(config: Config) -> Callable[[Sequence[str]], int] | None:
     return None
 
 
-def _run(config: Config, *, resume: bool, undecided: bool) -> int:
+def _run(config: Config, *, resume: bool, overwrite: bool, undecided: bool) -> int:
     """Train in this process: all ranks, or one of many."""
-    comm, own_cores = join(config)
+    world = config.parallel.world
+    comm = processes(world).join(config.layout.ranks) if world in PROCESSES else None
     leads = comm is None or comm.rank == 0
     display: Display = make_display() if leads else Standby()
     run, folder = set_up(
         agreed(config, comm) if comm and undecided else config,
         comm,
         display,
-        partial(_resolved, cores=own_cores, display=display, resume=resume),
-        partial(run_folder, display=display, resume=resume),
+        partial(_resolved, cores=own_cores(comm), display=display, resume=resume),
+        partial(run_folder, display=display, resume=resume, overwrite=overwrite),
         AnabranchError,  # what is not foreseen ends all ranks in `main`, which says where it happened
     )
     if resume and (finished := folder.finished_summary()):
@@ -167,18 +205,18 @@ def _resolved(config: Config, cores: int, display: Display, *, resume: bool) -> 
     return resolve(config, dataset, cores, display)
 
 
-def run_folder(run: ResolvedRun, display: Display, *, resume: bool) -> RunFolder:
+def run_folder(run: ResolvedRun, display: Display, *, resume: bool, overwrite: bool = False) -> RunFolder:
     """The folder of `run`, made unless it goes on there; how to stop it is said, where that is not plain.
 
     Raises:
         UsageError, StorageError: there is something else, or it cannot be written.
     """
-    folder = RunFolder(Path(run.config.run.out or default_path(run.config)))
+    folder = RunFolder(Path(run.config.run.out or claimed_path(run.config)))
     if resume:
         tell_moved(folder, run.config)
+        folder.recover()
     else:
-        folder.create(run.config)
-        write_json(folder.environment, environment())
+        folder.create(run.config, overwrite=overwrite)
     tell_folder(folder.path)
     if stopping := how_to_stop():
         display.say(stopping)

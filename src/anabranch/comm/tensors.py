@@ -1,6 +1,8 @@
 """What one rank has, on all: a text, or what tensors hold."""
 
+import json
 from collections.abc import Iterable
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -15,6 +17,22 @@ def share_tensors(comm: Communicator, tensors: Iterable[Tensor], root: int = 0) 
         content = tensor.detach().contiguous()  # a mask may be a transposed view
         comm.broadcast(content.view(-1).view(torch.uint8), root=root)
         tensor.copy_(content)
+
+
+def gather_all(comm: Communicator, record: Any) -> list[Any]:
+    """Every rank's `record`, as JSON carries it, on every rank. Collective."""
+    records: list[Any] = json.loads(share_text(comm, json.dumps(comm.gather(record))))
+    return records
+
+
+def concatenated(comm: Communicator, rows: Tensor) -> Tensor:
+    """Every rank's `rows` [n, …], which may differ in n and dtype, on every rank. Collective."""
+    told = gather_all(comm, [len(rows), str(rows.dtype).removeprefix("torch.")])
+    parts = [torch.empty(count, *rows.shape[1:], dtype=getattr(torch, dtype)) for count, dtype in told]
+    parts[comm.rank].copy_(rows)
+    for rank, part in enumerate(parts):
+        share_tensors(comm, [part], rank)
+    return torch.cat(parts)
 
 
 def share_text(comm: Communicator, text: str) -> str:

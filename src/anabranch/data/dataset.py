@@ -6,7 +6,25 @@ from anabranch.data.checks import check_part
 from anabranch.data.examples import Examples
 from anabranch.data.labels import numbers
 from anabranch.data.preparation import Preparation
+from anabranch.data.sketch import Sketch
 from anabranch.errors import DataError, UsageError
+
+
+@dataclass(frozen=True)
+class Partitions:
+    """What is known of all training examples, where each rank holds a part.
+
+    Attributes:
+        sizes: examples of each rank.
+        offset: as `magnitude.offset_of` finds it, on average.
+        variance: as `magnitude.variance_of` does.
+        sketch: of all parts.
+    """
+
+    sizes: tuple[int, ...]
+    offset: float
+    variance: float
+    sketch: Sketch
 
 
 @dataclass(frozen=True, eq=False)
@@ -17,6 +35,7 @@ class Dataset:
     `image_shape` is (height, width) in pixels where a row is a grey image; `shape` is (channels, height, width) of any
     image, or another shape in which examples are stored; `preparation` says how a file was read;
     `validation` are examples that training looks at without learning from them, if it does: see `watched`.
+    With `partitions` the training examples are this rank's alone.
     """
 
     name: str
@@ -27,6 +46,12 @@ class Dataset:
     preparation: Preparation | None = None
     shape: tuple[int, ...] | None = None
     validation: Examples | None = None
+    partitions: Partitions | None = None
+
+    @property
+    def examples(self) -> int:
+        """How many are trained on, by all ranks."""
+        return sum(self.partitions.sizes) if self.partitions else len(self.train)
 
     def in_shape(self, shape: tuple[int, ...] | None) -> "Dataset":
         """The same data, whose batches have examples of this shape; rows for None."""

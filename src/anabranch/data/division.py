@@ -1,5 +1,6 @@
 """From what a reader found to a data set: checked, divided into parts, scaled."""
 
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 
 import torch
@@ -58,6 +59,10 @@ class Division:
     label_column: str = ""
 
 
+Pool = Callable[[Division, Scale], tuple[Division, Scaling]]
+"""Makes one rank's part of the data agree with those of the others, and fits the scaling to them all."""
+
+
 def assemble(
     name: str,
     parts: Parts,
@@ -69,6 +74,7 @@ def assemble(
     validation_fraction: float = 0.0,
     regression: bool = False,
     dtype: torch.dtype = torch.float32,
+    pool: Pool | None = None,
 ) -> Dataset:
     """The data set that these parts make; see `load` for the options.
 
@@ -81,9 +87,9 @@ def assemble(
     )
     if classes is None and not regression:
         check_number(found.classes, len(parts.train) + len(parts.test or ()), found.classes - 1, name)
+    found, scaling = pool(found, scale) if pool else (found, fit(scale, found.train, found.kind))
     held_out = found.test if found.validation is None else found.validation
     assert held_out is not None  # for the type checker: a test fraction was given
-    scaling = fit(scale, found.train, found.kind)
     train, test = scaling.apply(found.train, dtype), scaling.apply(held_out, dtype)
     line = _line(found, held_out, scaling)
     called = found.columns, found.kind, found.label_column

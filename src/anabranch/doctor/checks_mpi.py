@@ -150,4 +150,6 @@ def _numbers(version: str) -> tuple[int, ...]:
 
 def _beside(launcher: Mpirun) -> str:
     """Where the library of an mpirun usually is."""
-    return str(Path(launcher.path).parent.parent / "lib" / "libmpi.so")
+    prefix = Path(launcher.path).parent.parent
+    found = [*sorted(prefix.glob("lib*/libmpi.so*")), *sorted(prefix.glob("lib/*-linux-*/libmpi.so*"))]
+    return str(found[0] if found else prefix / "lib" / "libmpi.so")

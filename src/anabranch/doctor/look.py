@@ -13,11 +13,11 @@ from anabranch.doctor.bounded import run_bounded
 from anabranch.doctor.checks_machine import NEEDED, OPTIONAL
 from anabranch.doctor.sights import Compiled, Cores, Installation, Library, Mpi, Mpirun, Storage, Surroundings, Torch
 from anabranch.errors import UsageError
-from anabranch.system.launch import cores, find_mpirun
+from anabranch.system.cores import allotment
+from anabranch.system.launch import find_mpirun
 
 SRUN_SECONDS = 5.0
 TRIES = 5  # at the matrix products' speed, each of some hundredths of a second: another process may come between
-CGROUPS = Path("/sys/fs/cgroup")
 BUS = Path("/sys/bus/pci/devices")
 NVIDIA, DISPLAY = "0x10de", "0x03"  # vendor, and the beginning of the class of what draws, or could
 
@@ -73,33 +73,8 @@ def look_at_compiled() -> Compiled:
 
 def look_at_cores() -> Cores:
     """Processor cores, and who else uses them."""
-    limit = core_limit(CGROUPS, _read(Path("/proc/self/cgroup")))
-    return Cores(cores(), os.cpu_count() or 1, limit, os.getloadavg()[0], os.environ.get("OMP_NUM_THREADS"))
-
-
-def core_limit(root: Path, own: str) -> float | None:
-    """The least time, in cores, that a control group above this process allows; None without a limit.
-
-    Args:
-        root: where the control groups are mounted, of either version.
-        own: content of /proc/self/cgroup: lines like "0::/user.slice" or "1:cpu,cpuacct:/docker/…".
-    """
-    limits: list[float] = []
-    for line in own.splitlines():
-        _, _, rest = line.partition(":")
-        controllers, _, place = rest.partition(":")
-        here = Path(place.strip("/"))
-        for folder in (here, *here.parents):
-            if not controllers:
-                quota, _, period = _read(root / folder / "cpu.max").partition(" ")
-            elif "cpu" in controllers.split(","):
-                quota = _read(root / "cpu" / folder / "cpu.cfs_quota_us")
-                period = _read(root / "cpu" / folder / "cpu.cfs_period_us")
-            else:
-                break
-            if quota.strip().isdigit() and period.strip().isdigit() and int(period):
-                limits.append(int(quota) / int(period))
-    return min(limits, default=None)
+    own = allotment()
+    return Cores(len(own.cores), os.cpu_count() or 1, own.quota, os.getloadavg()[0], os.environ.get("OMP_NUM_THREADS"))
 
 
 def look_around() -> Surroundings:
@@ -153,7 +128,7 @@ def _data_sets(home: Path | None) -> dict[str, str] | None:
 
 def _srun_plugins() -> tuple[str, ...]:
     ended = run_bounded(["srun", "--mpi=list"], SRUN_SECONDS)
-    lines = f"{ended.output}\n{ended.complaints}".splitlines()
+    lines = f"{ended.output}\n{ended.complaints}".replace("srun: ", "").splitlines()  # as Slurm before 22.05 has them
     return tuple(line.strip() for line in lines if line.strip() and len(line.split()) == 1)
 
 

@@ -5,6 +5,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from math import inf
+from statistics import fmean
 from typing import Any, Literal, Self
 
 import numpy as np
@@ -36,12 +37,12 @@ from anabranch.estimators.parameters import (
 from anabranch.estimators.persistence import Kept
 from anabranch.estimators.rows import Labelled, Matrix, as_tensor, fill, rows_of, tell_range, weights_of
 from anabranch.estimators.targets import all_classes, as_numbers, checked_targets, classes_in
-from anabranch.estimators.workers import Workers
+from anabranch.estimators.workers import Workers, workers_of
 from anabranch.evaluation.guessing import AgainstGuessing, loss_of_guessing
 from anabranch.kernels import Array
 from anabranch.objectives import Outputs
 from anabranch.optim import Rule, Schedule
-from anabranch.options.config import Config, Device, ParallelOptions
+from anabranch.options.config import Config, Device, ParallelOptions, World
 from anabranch.options.phase import PhaseOptions
 from anabranch.options.settled import settled
 from anabranch.options.steps import TRIAL, tell_idle
@@ -84,6 +85,8 @@ class NetworkClassifier(ClassifierMixin, Kept, BaseEstimator, ABC):
     tol: float | None
     strategy: str | Strategy
     workers: int
+    world: World | None = None
+    partitioned: bool = False
     dtype: Arithmetic
     device: Device
     verbose: int
@@ -98,11 +101,11 @@ class NetworkClassifier(ClassifierMixin, Kept, BaseEstimator, ABC):
     best_validation_score_: float | None
 
     @abstractmethod
-    def _options(self, x: Any, schedule: Schedule) -> Config:
+    def _options(self, x: Any, schedule: Schedule, workers: Workers) -> Config:
         """The parameters as options, for x [n, n_features]."""
 
     @abstractmethod
-    def _begin(self, config: Config, rows: Rows, comm: Communicator, notes: Notes) -> nn.Module:
+    def _begin(self, config: Config, rows: Rows, workers: Workers, comm: Communicator, notes: Notes) -> nn.Module:
         """The network before any training."""
 
     @abstractmethod
@@ -134,16 +137,20 @@ class NetworkClassifier(ClassifierMixin, Kept, BaseEstimator, ABC):
             ValueError: a parameter, X or y is none that can be used, or the training diverged.
         """
         warm = bool(self.warm_start) and hasattr(self, "coefs_")
-        with in_its_manner(self, *self._RATES, rate_name(self)):
+        with in_its_manner(self, *self._RATES, rate_name(self)), workers_of(self) as workers:
             x, y = self._checked(X, y, reset=not warm)
-            self._know_classes(y, classes_in(y), "the last fit, from which warm_start goes on, had" if warm else "")
+            classes = classes_in(y)
+            if self.partitioned:
+                classes = np.unique(np.concatenate(workers.everyones(classes.tolist())))
+            self._know_classes(y, classes, "the last fit, from which warm_start goes on, had" if warm else "")
             labels, held = as_numbers(y, self.classes_), None
             if self.early_stopping:
                 fraction = real(self, "validation_fraction", below=1)
-                trained, others = divided(labels, fraction, self.random_state)
+                trained, others = divided(labels, fraction, workers.seed(self.random_state))
                 held = HeldOut(rows_of(x[others], labels[others]))
                 x, labels = x[trained], labels[trained]
-            config, rows = self._config(x, course(self)), rows_of(x, labels)
+            workers = workers.on(x, labels, partitioned=self.partitioned)
+            config, rows = self._config(x, course(self), workers), rows_of(x, labels)
             phase = self._phase(config)
             if held and hasattr(phase.plan.strategy, "hosting"):
                 raise UsageError(
@@ -152,8 +159,8 @@ class NetworkClassifier(ClassifierMixin, Kept, BaseEstimator, ABC):
                 )
             if warm:
                 self._check_same(config)
-            begin: Begin = self._again if warm else partial(self._begin, config, rows)
-            network, notes = self._train(config, phase, rows, begin, held=held, warm=warm)
+            begin: Begin = self._again if warm else partial(self._begin, config, rows, workers)
+            network, notes = self._train(config, phase, rows, workers, begin, held=held, warm=warm)
         self._going_on: tuple[str, list[TaskState]] | None = None
         losses, best = notes[0].losses[self._TASK], notes[0].best
         before = (self.loss_curve_, getattr(self, "validation_scores_", None) or []) if warm else ([], [])
@@ -174,13 +181,13 @@ class NetworkClassifier(ClassifierMixin, Kept, BaseEstimator, ABC):
             ValueError: as `fit`; or y has a label that is no class.
         """
         first = not hasattr(self, "coefs_")
-        with in_its_manner(self, *self._RATES, rate_name(self)):
+        with in_its_manner(self, *self._RATES, rate_name(self)), workers_of(self) as workers:
             x, y = self._checked(X, y, reset=first)
             known = all_classes(y, classes) if first or classes is not None or y.ndim > 1 else self.classes_
             self._know_classes(y, known, "" if first else "partial_fit was begun with")
-            config = self._config(x, "constant")
             rows = rows_of(x, as_numbers(y, self.classes_))
-            return self._one_epoch(config, rows, first=first)
+            workers = workers.on(x, rows.labels, partitioned=self.partitioned)
+            return self._one_epoch(self._config(x, "constant", workers), rows, workers, first=first)
 
     def predict(self, X: Matrix) -> Array:
         """The likeliest class of each row of X: [n, n_features] to [n]; or all its labels, [n, labels]."""
@@ -200,24 +207,30 @@ class NetworkClassifier(ClassifierMixin, Kept, BaseEstimator, ABC):
         logits = self._logits(X)
         return (logsigmoid(logits) if self._outputs == "logistic" else logits.log_softmax(1)).numpy()
 
-    def _config(self, x: Any, schedule: Schedule) -> Config:
+    def _config(self, x: Any, schedule: Schedule, workers: Workers) -> Config:
         """The parameters as options with nothing left open, for x [n, n_features]."""
         offset = float(np.square(np.asarray(x.mean(axis=0), np.float64)).sum()) if x.ndim == 2 else 0.0
-        config = settled(self._options(x, schedule), x.shape[0], offset=offset)
-        tell_idle(x.shape[0], config.parallel.workers, find(config.parallel.strategy))
+        examples, options = workers.examples(x.shape[0]), self._options(x, schedule, workers)
+        options = options.changed(seed=workers.everyones(options.training.seed)[0])
+        config = settled(options, examples, offset=fmean(workers.everyones(offset)) if workers.sizes else offset)
+        tell_idle(examples, config.parallel.workers, find(config.parallel.strategy))
         config = config.changed(device=choice(self, "device", Device))
         return with_device(config, print if self.verbose else lambda _: None)
 
-    def _one_epoch(self, config: Config, rows: Labelled, *, first: bool) -> Self:
+    def _one_epoch(self, config: Config, rows: Labelled, workers: Workers, *, first: bool) -> Self:
         phase = self._phase(config)
-        under = f"{type(phase.plan.strategy).__name__}, {self.solver}, {self.workers}"
+        under = f"{type(phase.plan.strategy).__name__}, {self.solver}, {workers.count}" + (
+            " processes" if workers.comm else ""
+        )
         known, states = self._going_on if not first and self._going_on else ("", [])
         states = states if known == under else []
         made = len(states[0].errors) if states else 0
         phase = replace(phase, plan=replace(phase.plan, stopping=FixedEpochs(made + 1), by_error=False))
-        begin: Begin = partial(self._begin, config, rows) if first else self._again
-        network, notes = self._train(config, phase, rows, begin, states, keep=True)
-        own = notes[0].states[self._TASK]
+        begin: Begin = partial(self._begin, config, rows, workers) if first else self._again
+        network, notes = self._train(config, phase, rows, workers, begin, states, keep=True)
+        own = notes[0].states.get(self._TASK, TaskState())
+        errors, steps = workers.everyones((own.errors, own.steps))[0]
+        own = replace(own, errors=tuple(errors), steps=steps)
         self._going_on = under, [each.states.get(self._TASK, replace(own, tensors={})) for each in notes]
         losses = [*([] if first else self.loss_curve_), *notes[0].losses[self._TASK]]
         return self._take(network, losses, len(losses))
@@ -227,6 +240,7 @@ class NetworkClassifier(ClassifierMixin, Kept, BaseEstimator, ABC):
         config: Config,
         phase: Phase[Supervision],
         rows: Labelled,
+        workers: Workers,
         begin: Begin,
         states: Sequence[TaskState] = (),
         *,
@@ -235,19 +249,21 @@ class NetworkClassifier(ClassifierMixin, Kept, BaseEstimator, ABC):
         warm: bool = False,
     ) -> tuple[nn.Module, list[Notes]]:
         """The network as the first worker has it in the end, or at its best on examples `held` out; what all noted."""
-        numerics, workers = config.training.numerics, Workers(config.parallel.workers, bool(self.shuffle))
+        numerics = config.training.numerics
+        workers.check(phase.plan.strategy)
         shown = placed(self._shown(rows, config), numerics.device)
-        few = len(rows) < TRIAL
+        few = len(rows) < TRIAL or workers.sizes  # a part may have few of the classes
         watch = None if few or rows.labels is None else self._watch(config, rows.labels, phase)
 
         def program(comm: Communicator) -> tuple[nn.Module, Notes]:
-            restored = {self._TASK: states[comm.rank]} if states else None
+            restored = {self._TASK: states[0 if workers.comm else comm.rank]} if states else None
             notes = Notes(restored=restored, keep=keep, say=self._say if self.verbose and not comm.rank else None)
             network = begin(comm, notes).to(numerics.device)
             shard = workers.shard(shown, comm, phase.batch, config.training.seed, numerics.weights)
-            measure = partial(held.errors, network, comm.rank, comm.size) if held else None
-            if held and comm.rank == 0:
-                wrong, examples = held.errors(network)
+            share = (0, 1) if workers.sizes else (comm.rank, comm.size)
+            measure = partial(held.errors, network, *share) if held else None
+            if held and (comm.rank == 0 or workers.comm):
+                wrong, examples = np.sum(workers.everyones(held.errors(network)), 0).tolist()
                 notes.best = Best(network, 1 - wrong / examples) if warm else Best(network)
             plan = phase.plan if comm.rank else replace(phase.plan, watch=watch)
             supervise(network, shard, plan, comm, notes, self._TASK, held_out=measure)
@@ -258,7 +274,10 @@ class NetworkClassifier(ClassifierMixin, Kept, BaseEstimator, ABC):
         with torch.device("meta"):
             outline = build_network(config.model, 0, numerics)
         results = workers.run(program, numerics, workers.threads(outline, phase.batch))
-        return results[0][0], [notes for _, notes in results]
+        network, first = results[0]
+        workers.share(network.state_dict().values())
+        first.losses = workers.everyones(first.losses)[0]
+        return network, [notes for _, notes in results]
 
     def _watch(self, config: Config, labels: Tensor, phase: Phase[Supervision]) -> AgainstGuessing:
         """What tells whether anything is learnt."""
@@ -339,12 +358,12 @@ class NetworkClassifier(ClassifierMixin, Kept, BaseEstimator, ABC):
         """Files of release 0.1.0 do not say it."""
         return getattr(self, "out_activation_", "softmax")
 
-    def _parallel(self) -> ParallelOptions:
-        return ParallelOptions(strategy=strategy_name(self.strategy), workers=whole(self, "workers", 1))
+    def _parallel(self, workers: Workers) -> ParallelOptions:
+        return ParallelOptions(strategy=strategy_name(self.strategy), workers=workers.count)
 
-    def _batch(self, examples: int) -> int | None:
+    def _batch(self, examples: int, workers: Workers) -> int | None:
         asked = None if self.batch_size == "auto" else whole(self, "batch_size", 1)
-        return None if asked is None else fitting(asked, examples, whole(self, "workers", 1))
+        return None if asked is None else fitting(asked, workers.examples(examples), workers.count)
 
     def _say(self, report: EpochReport, seconds: float) -> None:
         what = f"{report.task}, epoch {report.epoch + 1}: {report.quantity} {report.error:.4g}"

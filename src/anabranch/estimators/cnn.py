@@ -16,13 +16,14 @@ from anabranch.estimators.notes import Notes
 from anabranch.estimators.parameters import Arithmetic, RandomState, in_its_manner
 from anabranch.estimators.pictures import ImageShape, as_rows, picture_shape
 from anabranch.estimators.rows import Matrix, SparseRows, as_tensor, tell_range
+from anabranch.estimators.workers import Workers
 from anabranch.evaluation.measures import CHUNK
 from anabranch.models import Activation
 from anabranch.models.convolutional import Convolutional, FullyConnected, Shape
 from anabranch.models.modes import evaluating
 from anabranch.notices import notice
 from anabranch.optim import RuleName, Schedule
-from anabranch.options.config import Config, DataOptions, Device, ModelOptions, Steps
+from anabranch.options.config import Config, DataOptions, Device, ModelOptions, Steps, World
 from anabranch.options.model import ModelDescription
 from anabranch.strategies import Strategy
 from anabranch.strategies.shard import Rows
@@ -64,6 +65,8 @@ class CNNClassifier(NetworkClassifier):
         n_iter_no_change: likewise.
         device: likewise.
         steps: likewise.
+        world: likewise.
+        partitioned: likewise.
 
     Attributes:
         model_: the network as `anabranch train --model` takes it, with its pictures and outputs.
@@ -106,6 +109,8 @@ class CNNClassifier(NetworkClassifier):
         n_iter_no_change: float | None = None,
         device: Device = "cpu",
         steps: Steps = "auto",
+        world: World | None = None,
+        partitioned: bool = False,
     ) -> None:
         self.layers = layers
         self.image_shape = image_shape
@@ -131,13 +136,15 @@ class CNNClassifier(NetworkClassifier):
         self.n_iter_no_change = n_iter_no_change
         self.device = device
         self.steps = steps
+        self.world = world
+        self.partitioned = partitioned
 
-    def _options(self, x: Any, schedule: Schedule) -> Config:
+    def _options(self, x: Any, schedule: Schedule, workers: Workers) -> Config:
         options = training_options(
-            self, x, schedule=schedule, batch_size=self._batch(x.shape[0]), tolerance=self._tolerance()
+            self, x, schedule=schedule, batch_size=self._batch(x.shape[0], workers), tolerance=self._tolerance()
         )
         model = ModelOptions(model=self._model(), activation=units(self), outputs=self._outputs)
-        return Config(data=self._data(), model=model, parallel=self._parallel(), training=options)
+        return Config(data=self._data(), model=model, parallel=self._parallel(workers), training=options)
 
     def _data(self) -> DataOptions:
         """The augmentation."""
@@ -159,9 +166,8 @@ class CNNClassifier(NetworkClassifier):
         network.shapes()  # refuses what does not fit
         return str(ModelDescription("cnn", network=network))
 
-    def _begin(self, config: Config, rows: Rows, comm: Communicator, notes: Notes) -> nn.Module:  # noqa: ARG002
-        if comm.rank == 0:
-            self.model_ = config.model.model
+    def _begin(self, config: Config, rows: Rows, workers: Workers, comm: Communicator, notes: Notes) -> nn.Module:  # noqa: ARG002
+        self.model_ = config.model.model
         return build_network(config.model, config.training.seed, config.training.numerics)
 
     def _unfilled(self, dtype: torch.dtype) -> nn.Module:

@@ -27,6 +27,7 @@ from anabranch.estimators.parameters import (
 )
 from anabranch.estimators.rbm import BernoulliRBM
 from anabranch.estimators.rows import tell_range
+from anabranch.estimators.workers import Workers
 from anabranch.models import DBN, Activation
 from anabranch.notices import notice
 from anabranch.optim import RuleName, Schedule
@@ -39,10 +40,11 @@ from anabranch.options.config import (
     ModelOptions,
     Steps,
     TrainingOptions,
+    World,
 )
 from anabranch.options.model import ModelDescription
 from anabranch.options.phase import PhaseOptions
-from anabranch.strategies import Shard, Strategy
+from anabranch.strategies import Strategy
 from anabranch.strategies.shard import Rows
 from anabranch.training.build import TABLE_LAYERS, build_network, with_classes
 from anabranch.training.placed import placed
@@ -95,6 +97,8 @@ class DBNClassifier(LayeredClassifier):
         n_iter_no_change: likewise.
         device: likewise.
         steps: likewise.
+        world: likewise.
+        partitioned: likewise.
 
     Attributes:
         rbms_: the pretrained machines, lowest first, before fine-tuning: each a fitted `BernoulliRBM`. Of an
@@ -140,6 +144,8 @@ class DBNClassifier(LayeredClassifier):
         n_iter_no_change: float | None = None,
         device: Device = "cpu",
         steps: Steps = "auto",
+        world: World | None = None,
+        partitioned: bool = False,
     ) -> None:
         self.hidden_layer_sizes = hidden_layer_sizes
         self.pretrain_iter = pretrain_iter
@@ -170,15 +176,17 @@ class DBNClassifier(LayeredClassifier):
         self.n_iter_no_change = n_iter_no_change
         self.device = device
         self.steps = steps
+        self.world = world
+        self.partitioned = partitioned
 
     def _tell_range(self, x: Any) -> None:
         tell_range(x, binary=self.pretrain_iter != 0)  # without pretraining it is a network like others
 
-    def _options(self, x: Any, schedule: Schedule) -> Config:
+    def _options(self, x: Any, schedule: Schedule, workers: Workers) -> Config:
         momentum = real_or_none(self, "pretrain_momentum", below=1)
         options = TrainingOptions(
             epochs=whole(self, "pretrain_iter", 0),
-            batch_size=self._batch(x.shape[0]),
+            batch_size=self._batch(x.shape[0], workers),
             learning_rate=suggested(self, "pretrain_learning_rate"),
             momentum=momentum,
             early_momentum=None if momentum is None else min(momentum, 0.5),
@@ -202,16 +210,19 @@ class DBNClassifier(LayeredClassifier):
             )
         model = ModelOptions(model=str(ModelDescription("dbn", sizes)), outputs=self._outputs)
         config = Config(
-            model=model, parallel=self._parallel(), training=options, finetuning=self._fine_tuning(x, schedule)
+            model=model,
+            parallel=self._parallel(workers),
+            training=options,
+            finetuning=self._fine_tuning(x, schedule, workers),
         )
         check_pretraining(config)
         return config
 
-    def _fine_tuning(self, x: Any, schedule: Schedule) -> FineTuningOptions:
+    def _fine_tuning(self, x: Any, schedule: Schedule, workers: Workers) -> FineTuningOptions:
         tol = self._tolerance()
         options = FineTuningOptions(
             finetune_epochs=whole(self, "max_iter", 1),
-            finetune_batch_size=self._batch(x.shape[0]),
+            finetune_batch_size=self._batch(x.shape[0], workers),
             finetune_optimizer=solver(self),
             finetune_learning_rate=learning_rate(self),
             finetune_momentum=real_or_none(self, "momentum", below=1),
@@ -223,16 +234,16 @@ class DBNClassifier(LayeredClassifier):
         PhaseOptions.of(options).check_momenta()
         return options
 
-    def _begin(self, config: Config, rows: Rows, comm: Communicator, notes: Notes) -> nn.Module:
+    def _begin(self, config: Config, rows: Rows, workers: Workers, comm: Communicator, notes: Notes) -> nn.Module:
         options, numerics = config.training, config.training.numerics
         dbn = build_network(config.model, options.seed, numerics).to(numerics.device)
         assert isinstance(dbn, DBN)
         if options.epochs:
             phase = pretraining(config)
             plan = replace(phase.plan, strategy=chosen(self.strategy, phase.plan.strategy))
-            shard = Shard.of(placed(rows, numerics.device), comm, phase.batch, options.seed, numerics.patterns)
+            shard = workers.shard(placed(rows, numerics.device), comm, phase.batch, options.seed, numerics.patterns)
             pretrain(dbn, shard, plan, comm, notes)
-        if comm.rank == 0:
+        if comm.rank == 0 or workers.comm:
             self.rbms_ = [BernoulliRBM._of(rbm, options.learning_rate) for rbm in dbn.layers]
-            self.pretrain_curves_ = list(notes.losses.values())
+            self.pretrain_curves_ = workers.everyones(list(notes.losses.values()))[0]
         return with_classes(dbn, len(self.classes_), config.finetuning.finetune_dropout, options.seed)

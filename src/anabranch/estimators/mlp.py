@@ -12,9 +12,10 @@ from anabranch.estimators.layered import LayeredClassifier
 from anabranch.estimators.namesakes import check_left_alone, training_options, units
 from anabranch.estimators.notes import Notes
 from anabranch.estimators.parameters import Arithmetic, RandomState, real
+from anabranch.estimators.workers import Workers
 from anabranch.models import Activation
 from anabranch.optim import Rule, RuleName, Schedule
-from anabranch.options.config import Config, Device, ModelOptions, Steps
+from anabranch.options.config import Config, Device, ModelOptions, Steps, World
 from anabranch.options.model import ModelDescription
 from anabranch.strategies import Strategy
 from anabranch.strategies.shard import Rows
@@ -71,6 +72,9 @@ class MLPClassifier(LayeredClassifier):
         max_fun: scikit-learn's, for a solver that is not here: only its default is taken.
         device: where it learns: cuda: on a GPU; auto: there, if torch sees one. What was learnt is on the CPU.
         steps: as of `anabranch.fit`; plain of an estimator that was stored by an earlier version.
+        world: auto, mpi or torch: the processes of a group train it together, as in `anabranch.fit`; each calls `fit`.
+            Else this process trains alone.
+        partitioned: each of these processes brings its own part of X and y; implies world="auto".
 
     Attributes:
         classes_: the labels, in the order of the outputs.
@@ -125,6 +129,8 @@ class MLPClassifier(LayeredClassifier):
         max_fun: int = 15000,
         device: Device = "cpu",
         steps: Steps = "auto",
+        world: World | None = None,
+        partitioned: bool = False,
     ) -> None:
         self.hidden_layer_sizes = hidden_layer_sizes
         self.activation = activation
@@ -155,15 +161,17 @@ class MLPClassifier(LayeredClassifier):
         self.max_fun = max_fun
         self.device = device
         self.steps = steps
+        self.world = world
+        self.partitioned = partitioned
 
-    def _options(self, x: Any, schedule: Schedule) -> Config:
+    def _options(self, x: Any, schedule: Schedule, workers: Workers) -> Config:
         check_left_alone(self, _LEFT_ALONE)
         options = training_options(
-            self, x, schedule=schedule, batch_size=self._batch(x.shape[0]), tolerance=self._tolerance()
+            self, x, schedule=schedule, batch_size=self._batch(x.shape[0], workers), tolerance=self._tolerance()
         )
         model = ModelDescription("mlp", (*self._sizes(x), len(self.classes_)))
         described = ModelOptions(model=str(model), activation=units(self), outputs=self._outputs)
-        return Config(model=described, parallel=self._parallel(), training=options)
+        return Config(model=described, parallel=self._parallel(workers), training=options)
 
     def _refined(self, rule: Rule) -> Rule:
         return replace(
@@ -174,5 +182,5 @@ class MLPClassifier(LayeredClassifier):
             epsilon=real(self, "epsilon", positive=True),
         )
 
-    def _begin(self, config: Config, rows: Rows, comm: Communicator, notes: Notes) -> nn.Module:  # noqa: ARG002
+    def _begin(self, config: Config, rows: Rows, workers: Workers, comm: Communicator, notes: Notes) -> nn.Module:  # noqa: ARG002
         return build_network(config.model, config.training.seed, config.training.numerics)

@@ -30,13 +30,15 @@ from anabranch.estimators.parameters import (
 )
 from anabranch.estimators.persistence import Kept
 from anabranch.estimators.rows import CHUNK, Matrix, as_tensor, rows_of, tell_range
-from anabranch.estimators.workers import Workers
+from anabranch.estimators.workers import Workers, workers_of
 from anabranch.kernels import Array
 from anabranch.models import RBM
 from anabranch.optim import Rule
-from anabranch.options.config import Config, Device, TrainingOptions
+from anabranch.options.config import Config, Device, TrainingOptions, World
 from anabranch.strategies import EpochReport, SampledAveraging, Strategy, strategy
 from anabranch.strategies.catalogue import Options
+from anabranch.system.cores import unjoined_share
+from anabranch.system.started import IN_ONE_PROCESS
 from anabranch.training.device import with_device
 
 Algorithm = Literal["pcd", "cd"]
@@ -71,6 +73,8 @@ class BernoulliRBM(ClassNamePrefixFeaturesOutMixin, TransformerMixin, Kept, Base
         workers: simulated workers of `fit`, all in this process: what MPI would give, bit for bit where they go in
             step.
         device: where it learns: cuda: on a GPU; auto: there, if torch sees one. What was learnt is on the CPU.
+        world: of `fit`, as of `MLPClassifier`.
+        partitioned: likewise.
 
     Attributes:
         components_: weights [n_components, n_features].
@@ -82,6 +86,8 @@ class BernoulliRBM(ClassNamePrefixFeaturesOutMixin, TransformerMixin, Kept, Base
         feature_names_in_: their names, if X has names.
     """
 
+    world: World | None = None
+    partitioned: bool = False
     _velocity: Array | None = None  # of momentum, between two calls of `partial_fit`
 
     def __init__(
@@ -102,6 +108,8 @@ class BernoulliRBM(ClassNamePrefixFeaturesOutMixin, TransformerMixin, Kept, Base
         strategy: str | Strategy = "averaging",
         workers: int = 1,
         device: Device = "cpu",
+        world: World | None = None,
+        partitioned: bool = False,
     ) -> None:
         self.n_components = n_components
         self.learning_rate = learning_rate
@@ -118,6 +126,8 @@ class BernoulliRBM(ClassNamePrefixFeaturesOutMixin, TransformerMixin, Kept, Base
         self.strategy = strategy
         self.workers = workers
         self.device = device
+        self.world = world
+        self.partitioned = partitioned
 
     def fit(self, X: Matrix, y: object = None) -> Self:  # noqa: ARG002 - for pipelines
         """Train from the beginning on X [n, n_features], dense or CSR; sparse rows are made dense batch by batch.
@@ -125,15 +135,17 @@ class BernoulliRBM(ClassNamePrefixFeaturesOutMixin, TransformerMixin, Kept, Base
         Raises:
             ValueError: a parameter or X is none that can be used, or the training diverged.
         """
-        with in_its_manner(self, "learning_rate"):
+        with in_its_manner(self, "learning_rate"), workers_of(self) as workers:
             x = self._checked(X, accepted(choice(self, "dtype", Arithmetic)), reset=True)
-            learner, epochs = self._learner(x.shape[0], x.dtype), whole(self, "n_iter", 0)
-            chance = check_random_state(self.random_state)
+            workers = workers.on(x, None, partitioned=self.partitioned)
+            learner, epochs = self._learner(x.shape[0], x.dtype, workers), whole(self, "n_iter", 0)
+            chance = check_random_state(workers.seed(self.random_state))
             rbm = self._initial(chance, x)
             states = learner.silent(rbm)
             if epochs:
                 say = partial(self._announce, x) if self.verbose else None
                 rbm, states = learner.fit(rbm, rows_of(x), epochs, draw_seed(chance), say)
+            workers.share([states])
         return self._take(rbm, states, None)
 
     def partial_fit(self, X: Matrix, y: object = None) -> Self:  # noqa: ARG002
@@ -146,7 +158,10 @@ class BernoulliRBM(ClassNamePrefixFeaturesOutMixin, TransformerMixin, Kept, Base
         with in_its_manner(self, "learning_rate"):
             kinds = accepted(choice(self, "dtype", Arithmetic)) if first else [self.components_.dtype]
             x = self._checked(X, kinds, reset=first)
-            learner, chance = self._learner(x.shape[0], x.dtype), self._stream()
+            if self.partitioned or self.world not in (None, *IN_ONE_PROCESS):
+                raise UsageError("partial_fit is one step of one worker: leave world and partitioned out, or use fit.")
+            alone = Workers(1, shuffle=False, cores=unjoined_share())
+            learner, chance = self._learner(x.shape[0], x.dtype, alone), self._stream()
             rbm = self._initial(chance, x) if first else self._machine(x.dtype)
             states = learner.silent(rbm) if first else as_tensor(self.h_samples_)
             if bool(len(states)) != bool(learner.chains):  # the algorithm is another one than before
@@ -205,8 +220,8 @@ class BernoulliRBM(ClassNamePrefixFeaturesOutMixin, TransformerMixin, Kept, Base
         name = type(self).__name__
         print(f"[{name}] Iteration {report.epoch + 1}, pseudo-likelihood = {score:.2f}, time = {seconds:.2f}s")
 
-    def _learner(self, examples: int, dtype: np.dtype[Any]) -> Learner:
-        name, workers, batch = strategy_name(self.strategy), whole(self, "workers", 1), whole(self, "batch_size", 1)
+    def _learner(self, examples: int, dtype: np.dtype[Any], workers: Workers) -> Learner:
+        name, batch = strategy_name(self.strategy), whole(self, "batch_size", 1)
         rule = Rule("sgd", real(self, "learning_rate", positive=True), real(self, "momentum", below=1))
         named = strategy(name, rule, Options())
         if isinstance(named, SampledAveraging):
@@ -214,10 +229,10 @@ class BernoulliRBM(ClassNamePrefixFeaturesOutMixin, TransformerMixin, Kept, Base
         arithmetic = TrainingOptions(dtype=precision(self.dtype, dtype), device=choice(self, "device", Device))
         config = with_device(Config(training=arithmetic), print if self.verbose else lambda _: None)
         return Learner(
-            strategy=chosen(self.strategy, named),
+            strategy=workers.check(chosen(self.strategy, named)),
             rule=rule,
-            workers=Workers(workers, bool(self.shuffle)),
-            batch_size=fitting(batch, examples, workers),
+            workers=workers,
+            batch_size=fitting(batch, workers.examples(examples), workers.count),
             k=whole(self, "gibbs_steps", 1),
             chains=batch if choice(self, "algorithm", Algorithm) == "pcd" else 0,
             weight_cost=real(self, "weight_cost"),

@@ -19,7 +19,8 @@ from anabranch.experiments.cell import Cell, dtype_begun
 from anabranch.experiments.paper import Paper, Scope
 from anabranch.objectives import Precision
 from anabranch.options.config import Arithmetic
-from anabranch.system.launch import cores, find_mpirun, mpirun_command
+from anabranch.system.cores import cores
+from anabranch.system.launch import find_mpirun, mpirun_command
 from anabranch.training.device import decided
 
 World = Literal["auto", "simulated", "mpi"]

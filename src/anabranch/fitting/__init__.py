@@ -3,5 +3,6 @@
 from anabranch.fitting.loop import mpi, simulated, task
 from anabranch.fitting.result import Epoch, Fit
 from anabranch.fitting.run import fit
+from anabranch.fitting.spreading import Spread, spread
 
-__all__ = ["Epoch", "Fit", "fit", "mpi", "simulated", "task"]
+__all__ = ["Epoch", "Fit", "Spread", "fit", "mpi", "simulated", "spread", "task"]

@@ -19,8 +19,7 @@ from anabranch.options.config import (
 from anabranch.options.tables import stored_config
 from anabranch.records.checkpoint import MODEL, numbered
 from anabranch.records.folder import RunFolder
-from anabranch.system.environment import environment
-from anabranch.system.files import write_json, write_text
+from anabranch.system.files import write_text
 from anabranch.training.device import tell_moved
 
 
@@ -61,9 +60,9 @@ def run_folder(config: Config, cluster: Cluster | None = None, *, resume: bool) 
         folder.check_same(config)
         tell_moved(folder, config)
         _check_cluster(folder, cluster, augmented=config.data.augment is not None)
+        folder.recover()
     else:
         folder.create(config)
-        write_json(folder.environment, environment())
         if cluster:
             write_text(folder.cluster, to_toml(cluster))
     return folder

@@ -12,6 +12,7 @@ from torch import nn
 from torch.utils.data import DataLoader, IterableDataset
 
 from anabranch.cluster import Cluster, load_cluster
+from anabranch.comm.base import Communicator
 from anabranch.comm.processes import PROCESSES
 from anabranch.data import Dataset, Source, as_dataset
 from anabranch.errors import UsageError, flag
@@ -23,13 +24,16 @@ from anabranch.fitting.whole_numbers import are_quantities
 from anabranch.models import DBN
 from anabranch.objectives import Loss
 from anabranch.objectives.numerics import FLOAT32, Numerics
+from anabranch.optim import DEFAULT_RULE
 from anabranch.options.config import Config, grouped
 from anabranch.options.model import PROGRAM, ModelDescription
 from anabranch.options.phase import PhaseOptions
 from anabranch.options.tables import updated, with_usual
 from anabranch.records.folder import RunFolder
 from anabranch.records.progress import Display
+from anabranch.strategies import strategy
 from anabranch.training.data import tell_data, with_validation
+from anabranch.training.partitions import as_partition, check_partitioned, pooled
 from anabranch.training.resolve import resolve
 from anabranch.training.run import ResolvedRun, UserObjects
 from anabranch.training.trial import as_taken, try_out
@@ -48,6 +52,7 @@ class FitInputs:
         steps_per_epoch: of each worker, on a stream.
         begun: how a run that goes on treats them.
         metrics: further figures of the test part, by their names.
+        partitioned: whether each rank brings its own part of the data.
     """
 
     model: nn.Module | str
@@ -58,6 +63,7 @@ class FitInputs:
     steps_per_epoch: int | None = None
     begun: Begun = field(default_factory=Begun)
     metrics: Mapping[str, Metric] = field(default_factory=dict)
+    partitioned: bool = False
 
     def __post_init__(self) -> None:
         if self.loss is not None and isinstance(self.model, str | DBN):
@@ -83,8 +89,8 @@ class FitInputs:
             model = {"model": str(ModelDescription("object", name=type(self.model).__name__))}
         return {"data": data, **model}
 
-    def load(self, config: Config) -> tuple[Dataset, UserObjects]:
-        """The data, and what the trainer needs of the rest.
+    def load(self, config: Config, comm: Communicator | None = None) -> tuple[Dataset, UserObjects]:
+        """The data, and what the trainer needs of the rest. Collective, if the ranks of `comm` have a part each.
 
         Raises:
             UsageError, DataError: they do not fit together.
@@ -101,7 +107,8 @@ class FitInputs:
             header=config.data.header,
             rules=config.run.rules,
             anew=not self.cache,
-            length=self._length(config),
+            length=self._length(config, 1 if comm else config.parallel.workers),
+            pool=None if comm is None else partial(pooled, comm),
             dtype=config.training.kept,
             as_pictures=None if self.module is None else partial(are_quantities, self.module),
         )
@@ -120,8 +127,8 @@ class FitInputs:
         classifies = try_out(name, tried, dataset, _numerics(config), loss, module if several else None, sharing)
         return dataset, UserObjects(lambda *_: module, self.loss, classifies)
 
-    def _length(self, config: Config) -> int | None:
-        """How many examples of a stream an epoch has, on all workers."""
+    def _length(self, config: Config, workers: int) -> int | None:
+        """How many examples of a stream an epoch has, on all `workers` that read it."""
         stream = self.data.dataset if isinstance(self.data, DataLoader) else self.data
         if self.steps_per_epoch is None:
             return None
@@ -131,7 +138,7 @@ class FitInputs:
             raise UsageError(f"steps_per_epoch is {self.steps_per_epoch}: it must be 1 or more.")
         if config.training.batch_size is None:
             raise UsageError(f"a stream has no length that {flag('batch_size')} could follow from: give it.")
-        return self.steps_per_epoch * config.training.batch_size * config.parallel.workers
+        return self.steps_per_epoch * config.training.batch_size * workers
 
     @property
     def name(self) -> str:
@@ -182,15 +189,27 @@ def as_config(given: FitInputs, options: dict[str, Any]) -> Config:
     return config
 
 
-def resolved(config: Config, given: FitInputs, own_cores: int, display: Display) -> ResolvedRun:
+def loaded(
+    config: Config, given: FitInputs, display: Display, comm: Communicator | None = None
+) -> tuple[Dataset, UserObjects]:
+    """As `FitInputs.load`, with a validation part where one is needed; `display` says what was read."""
+    if comm:
+        name = config.parallel.strategy
+        check_partitioned(strategy(name, DEFAULT_RULE, config.strategy_options(name)), config.layout.span)
+    dataset, parts = given.load(config, comm)
+    tell_data(dataset, display)
+    dataset = with_validation(dataset, config, display)
+    return (as_partition(dataset, comm, display) if comm else dataset), parts
+
+
+def resolved(
+    config: Config, given: FitInputs, dataset: Dataset, parts: UserObjects, own_cores: int, display: Display
+) -> ResolvedRun:
     """The run of what was given.
 
     Raises:
         UsageError, DataError: the data, the options or what was given beside them are wrong, or do not fit together.
     """
-    dataset, parts = given.load(config)
-    tell_data(dataset, display)
-    dataset = with_validation(dataset, config, display)
     parts = dataclasses.replace(parts, metrics=given.metrics)
     run = resolve(config, dataset, own_cores, display, parts)
     if given.module is None or (count := _modules(run.config)) == 1:

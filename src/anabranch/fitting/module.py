@@ -1,6 +1,7 @@
 """A program's own module as a run trains it: in place, and by other workers of the same process in copies."""
 
 import copy
+import json
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -9,6 +10,9 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
+from anabranch.comm.base import Communicator
+from anabranch.comm.staging import reaching
+from anabranch.comm.tensors import share_tensors, share_text
 from anabranch.errors import DivergedError, UsageError
 from anabranch.models import DBN
 from anabranch.objectives import Loss
@@ -83,6 +87,20 @@ def _tensors(module: nn.Module, device: torch.device) -> list[tuple[str, Tensor]
     tensors = [*module.named_parameters(), *module.named_buffers()]
     places = ("cpu", device.type)
     return [(name, tensor) for name, tensor in tensors if not is_lazy(tensor) and tensor.device.type in places]
+
+
+def share_module(comm: Communicator, module: nn.Module) -> None:
+    """Give `module` rank 0's parameters and buffers. Collective.
+
+    Raises:
+        UsageError: it has other tensors than rank 0's.
+    """
+    mine = json.dumps([[name, str(x.dtype), list(x.shape)] for name, x in module.state_dict().items()])
+    if share_text(comm, mine) != mine:
+        raise UsageError(f"{name_of(module)} has other tensors than rank 0's: make the same model on all ranks.")
+    comm.barrier()  # nothing is sent that does not fit
+    for tensor in module.state_dict().values():
+        share_tensors(reaching(comm, tensor.device), [tensor])
 
 
 def replicas(module: nn.Module, loss: Loss | None, count: int) -> list[tuple[nn.Module, Loss | None]]:

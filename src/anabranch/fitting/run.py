@@ -35,6 +35,7 @@ def fit(
     every: int | None = None,
     workers: int = 1,
     world: World = "auto",
+    partitioned: bool = False,
     cluster: Cluster | str | Path | None = None,
     epochs: int = 20,
     batch_size: int | None = None,
@@ -99,8 +100,9 @@ def fit(
             with the rule that the following options describe.
         every: as `--every`.
         workers: how many; on MPI and torch.distributed as many as there are.
-        world: auto: mpi under mpirun or srun, torch under torchrun, where every rank must call this; else single for
-            one worker, else simulated.
+        world: auto: the program's own group of torch.distributed, or the ranks of mpirun, srun or torchrun, where
+            every rank must call this; else single for one worker, else simulated. These two never join anybody.
+        partitioned: each rank brings its own part of the data; else all bring the whole, which is dealt out.
         cluster: its name or file, or an `anabranch.cluster.Cluster`, in whose virtual time simulated workers run
             (`anabranch simulate`).
         epochs: passes over the data. Of a DBN this and what follows are those of each layer; where there are labels its
@@ -156,21 +158,22 @@ def fit(
     Raises:
         UsageError: an option is wrong, or two do not go together.
         DataError: the data are damaged, or do not fit together.
-        DivergedError: a loss or weights are no longer finite. (On MPI a rank that fails ends all.)
+        DivergedError: a loss or weights are no longer finite.
+        RankFailed: another rank has raised an exception that is none of these.
         Interrupted: a signal came, and a checkpoint was written to `out`.
     """
     options = {name: value for name, value in locals().items() if name in GROUP_OF}  # which are those of `train`
     InterruptedFlag.insist()
     options["batch_size"] = batch_size_of(data) if batch_size is None else batch_size
     options["out"] = None if out is None else str(out)
-    given = FitInputs(model, data, test, loss, cache, steps_per_epoch, metrics=metrics or {})
-    with _speaking_python(), named_strategy(strategy, {name: options[name] for name in _OF_RULES}) as chosen:
+    given = FitInputs(model, data, test, loss, cache, steps_per_epoch, metrics=metrics or {}, partitioned=partitioned)
+    with speaking_python(), named_strategy(strategy, {name: options[name] for name in _OF_RULES}) as chosen:
         config = as_config(given, options | chosen)
         return fitted(config, given, as_cluster(cluster), History(on_epoch), resume=resume, progress=progress)
 
 
 @contextmanager
-def _speaking_python() -> Iterator[None]:
+def speaking_python() -> Iterator[None]:
     """Have sentences name options as `fit` calls them: batch_size, not --batch-size."""
     try:
         yield

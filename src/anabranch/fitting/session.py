@@ -1,12 +1,9 @@
 """What `fit` adds to a run: the program's own module, its Ctrl-C, and the same result on every rank."""
 
 import json
-import sys
-import traceback
-from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import nullcontext
 from dataclasses import replace
-from functools import cache, partial
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -15,27 +12,33 @@ from torch import nn
 
 from anabranch.cluster import Cluster
 from anabranch.comm.base import Communicator
-from anabranch.comm.processes import PROCESSES, Processes, processes
-from anabranch.comm.staging import reaching
-from anabranch.comm.tensors import share_tensors, share_text
-from anabranch.errors import AnabranchError, Interrupted, UsageError
+from anabranch.comm.processes import PROCESSES, joined
+from anabranch.comm.tensors import gather_all, share_tensors, share_text
+from anabranch.errors import UsageError
 from anabranch.fitting.folder import as_decided, run_folder
-from anabranch.fitting.inputs import FitInputs, resolved
+from anabranch.fitting.inputs import FitInputs, loaded, resolved
 from anabranch.fitting.interruption import catching_ctrl_c, until_interrupted
-from anabranch.fitting.loop import mpi
-from anabranch.fitting.module import name_of, trained_model
+from anabranch.fitting.module import share_module, trained_model
 from anabranch.fitting.result import Fit, History, fit_of
+from anabranch.notices import notice
 from anabranch.options.config import Config
 from anabranch.records.checkpoint import load_world
 from anabranch.records.folder import RunFolder
 from anabranch.records.progress import Display, Silence, make_display
 from anabranch.simulate.plan import make_stage, unpriced
 from anabranch.simulate.stage import Stage
-from anabranch.system.started import joinable_ranks, own_rank, refuse_torchrun, started_ranks, torch_ranks
+from anabranch.system.started import (
+    group_ranks,
+    may_be_restarted,
+    on_its_own,
+    started_ranks,
+    torch_ranks,
+)
 from anabranch.training.device import with_device
 from anabranch.training.drive import drive, set_up, using_threads
 from anabranch.training.run import ResolvedRun
-from anabranch.training.world import agreed, join, with_world
+from anabranch.training.world import check_same_options, check_started, joins_nobody, own_cores, with_world
+from anabranch.wording import counted
 
 
 def fitted(
@@ -46,22 +49,51 @@ def fitted(
     Raises:
         UsageError, DataError: on all ranks, what is wrong on one.
     """
-    _check_started(config)
-    if not resume and config.run.out is not None and own_rank() == 0:
+    world = config.parallel.world
+    check_started(world, config.layout.ranks)
+    with on_its_own(joins_nobody(world) or _simulates(config, cluster)):
+        resume = resume or (config.run.out is not None and may_be_restarted())
+        if resume and config.run.out is not None:
+            given, config = given.as_in(RunFolder(Path(config.run.out))), as_decided(config)
+        config = with_world(config)
+        world = config.parallel.world
+        if cluster is not None and world in PROCESSES:
+            raise UsageError(f"a cluster is simulated, world {world} is not: leave one of them out.")
+        with joined(world) if world in PROCESSES else nullcontext() as comm:
+            return _fitted_on(comm, config, given, cluster, history, resume=resume, progress=progress)
+
+
+def _simulates(config: Config, cluster: Cluster | None) -> bool:
+    """Whether a program that has made a process group asks for other workers than these processes; it is told so."""
+    if config.parallel.world != "auto" or not (size := group_ranks()) or torch_ranks() or started_ranks():
+        return False
+    if cluster is None and (config.parallel.workers == 1 or config.layout.ranks == size):
+        return False
+    notice(
+        f"each of the {size} processes of the group simulates {counted(config.parallel.workers, 'worker')} by itself: "
+        'leave workers and cluster out to train together, or say world="simulated".'
+    )
+    return True
+
+
+def _fitted_on(
+    comm: Communicator | None,
+    config: Config,
+    given: FitInputs,
+    cluster: Cluster | None,
+    history: History,
+    *,
+    resume: bool,
+    progress: bool,
+) -> Fit:
+    if not resume and config.run.out is not None and not (comm and comm.rank):
         RunFolder(Path(config.run.out)).check_free()
-    if resume and config.run.out is not None:
-        given, config = given.as_in(RunFolder(Path(config.run.out))), as_decided(config)
-    config = with_device(with_world(config), (make_display() if progress and not own_rank() else Silence()).say)
-    if cluster is not None and config.parallel.world in PROCESSES:
-        raise UsageError(f"a cluster is simulated, world {config.parallel.world} is not: leave one of them out.")
+    display: Display = make_display() if progress and not (comm and comm.rank) else Silence()
+    config, cores = with_device(config, display.say), own_cores(comm)
     if cluster is not None and given.module is not None and config.training.device != "cpu":
         raise UsageError("on a cluster a module of your own is timed on the CPU: leave device out, or cluster.")
-    comm, cores = join(config, mpi() if config.parallel.world == "mpi" else None)
-    display: Display = make_display() if progress and not (comm and comm.rank) else Silence()
     if comm and (module := given.module) is not None:
-        agreed(comm, partial(check_alike, comm, module))
-        for tensor in module.state_dict().values():
-            share_tensors(reaching(comm, tensor.device), [tensor])
+        share_module(comm, module)
     stage_of = cache(lambda run: make_stage(run, cluster, None) if cluster else None)
 
     def folder_of(run: ResolvedRun) -> RunFolder | None:
@@ -71,7 +103,15 @@ def fitted(
         return run_folder(run.config, cluster, resume=resume)
 
     with using_threads(torch.get_num_threads()), given.in_training(config):  # resolving sets the run's own
-        run, folder = set_up(config, comm, display, lambda one: resolved(one, given, cores, display), folder_of)
+        pooled = None
+        if comm and any(gather_all(comm, given.partitioned)):
+            check_same_options(config, comm)
+            pooled = loaded(config, given, display, comm)
+
+        def resolve(decided: Config) -> ResolvedRun:
+            return resolved(decided, given, *(pooled or loaded(decided, given, display)), cores, display)
+
+        run, folder = set_up(config, comm, display, resolve, folder_of)
         return _trained(run, folder, display, comm, stage_of(run), given, history)
 
 
@@ -97,8 +137,7 @@ def _trained(
 
     run = replace(run, parts=replace(run.parts, records=[history], finished=finished))
     if comm:
-        with ending_all(comm, processes(run.config.parallel.world)):
-            drive(run, folder, display, comm)
+        drive(run, folder, display, comm)
         return fit_of(*ended[0])
     with nullcontext() if folder else catching_ctrl_c() as stop:
         run = until_interrupted(run, stop) if stop else run
@@ -109,48 +148,3 @@ def _trained(
             summary = drive(run, folder, display, world, staged=stage.staged, read=stage.read)
             virtual = max(account.clock for account in world.ledger.accounts())
     return replace(fit_of(*ended[0][:2], summary, virtual), interrupted=bool(stop and stop.signal_number))
-
-
-def check_alike(comm: Communicator, module: nn.Module) -> None:
-    """Refuse a module that differs from rank 0's in its tensors. Collective.
-
-    Raises:
-        UsageError: it does.
-    """
-    mine = json.dumps([[name, str(x.dtype), list(x.shape)] for name, x in module.state_dict().items()])
-    if share_text(comm, mine) != mine:
-        raise UsageError(f"{name_of(module)} has other tensors than rank 0's: make the same model on all ranks.")
-
-
-@contextmanager
-def ending_all(comm: Communicator, own: Processes) -> Iterator[None]:
-    """Have an error that this rank alone has end all ranks, for the others would wait for it for ever."""
-    try:
-        yield
-    except Interrupted:
-        raise  # all have agreed on it
-    except BaseException as error:
-        if comm.size == 1:
-            raise
-        if not own.speaks():
-            pass
-        elif isinstance(error, AnabranchError):
-            print(f"anabranch: {error} (rank {comm.rank})", file=sys.stderr, flush=True)
-        else:
-            traceback.print_exception(error)
-        own.end_all(getattr(error, "exit_code", 1))
-
-
-def _check_started(config: Config) -> None:
-    """Refuse a world of processes that nobody has started: a program that runs cannot start itself anew."""
-    world, asked = config.parallel.world, max(config.parallel.workers, 2)
-    if world == "mpi":
-        refuse_torchrun("python script.py")
-    there, launcher = joinable_ranks(), f"mpirun -n {asked} python"
-    if world == "torch":
-        there, launcher = max(1, torch_ranks()), f"torchrun --nproc-per-node {asked}"
-    if world in PROCESSES and not started_ranks() and there < config.layout.ranks:
-        raise UsageError(
-            "no ranks were started, and a program that runs cannot start itself anew: start it by  "
-            f"{launcher} script.py"
-        )

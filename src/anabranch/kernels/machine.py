@@ -40,9 +40,17 @@ def machine(function: Callable[..., Any], inside: Iterable[Callable[..., Any]]) 
         _KNOWN.add(called)
     options: dict[str, Any] = {"nogil": True, "error_model": "numpy", "fastmath": _FASTMATH}
     try:
-        return numba.njit(cache=True, **options)(function)
+        kernel = numba.njit(cache=True, **options)(function)
     except RuntimeError:  # no folder that the compiled code could be kept in
         return numba.njit(**options)(function)
+    save = kernel._cache.save_overload
+
+    def save_if_possible(*compiled: object) -> None:
+        with suppress(OSError):  # Numba has only tried an empty file there, which a full quota allows
+            save(*compiled)
+
+    kernel._cache.save_overload = save_if_possible
+    return kernel
 
 
 # Numba wants these with the bare signatures of the functions that they return.

@@ -18,6 +18,7 @@ from torch import Tensor
 from anabranch.comm.base import Communicator, Json
 from anabranch.comm.ledger import Account
 from anabranch.errors import CheckpointError
+from anabranch.notices import notice
 from anabranch.strategies import TaskState
 from anabranch.system.files import make_folder, storage_error, sync_folder, write_json
 from anabranch.system.tensorfile import tensors_in, write_tensors
@@ -96,7 +97,7 @@ class Checkpoints:
             partial.rename(final)
             sync_folder(self._folder)
             for old in numbered(self._folder)[:-KEPT]:
-                shutil.rmtree(old)
+                shutil.rmtree(old, ignore_errors=True)  # NFS keeps what somebody has open: it goes with the next one
         except OSError as error:
             raise storage_error(final, error) from error
 
@@ -120,6 +121,33 @@ def load_newest(folder: Path, rank: int) -> Checkpoint | None:
     ended = progress.running.pop("ended", False)
     state = TaskState(tuple(progress.errors), progress.steps, tensors, ended)
     return Checkpoint(int(newest.name), progress, model, state)
+
+
+def set_aside_damaged(folder: Path) -> None:
+    """Rename a damaged newest checkpoint if the one before it is sound, and say so. Before any rank reads one.
+
+    Raises:
+        StorageError: it cannot be renamed.
+    """
+    found = numbered(folder)[-KEPT:]
+    if len(found) == KEPT and (damage := _damage(found[-1])) and not _damage(found[0]):
+        aside = found[-1].with_suffix(".damaged")
+        try:
+            shutil.rmtree(aside, ignore_errors=True)
+            found[-1].rename(aside)
+        except OSError as error:
+            raise storage_error(aside, error) from error
+        notice(f"checkpoint {found[-1]} is damaged ({damage}): going on from {found[0].name}.")
+
+
+def _damage(checkpoint: Path) -> str:
+    try:
+        content = _state(checkpoint)
+        for name in content["files"]:
+            _verify(checkpoint, name, content)
+    except _Damaged as error:
+        return error.what
+    return ""
 
 
 def load_world(folder: Path) -> list[Account]:
@@ -166,21 +194,27 @@ def _state(folder: Path) -> dict[str, Any]:
         Progress(**content["progress"])
         dict(content["files"]), int(content["ranks"])
     except (OSError, ValueError, KeyError, TypeError) as error:
-        raise _damaged(folder, "state.json cannot be read") from error
+        raise _Damaged(folder, "state.json cannot be read") from error
     return content
 
 
 def _read(folder: Path, name: str, content: dict[str, Any]) -> dict[str, Tensor]:
-    try:
-        found = _sum(folder / name)
-    except OSError as error:
-        raise _damaged(folder, f"{name} cannot be read") from error
-    if found != content["files"].get(name):
-        raise _damaged(folder, f"{name} does not match its checksum")
+    _verify(folder, name, content)
     return tensors_in(folder / name)
 
 
-def _damaged(folder: Path, what: str) -> CheckpointError:
-    return CheckpointError(
-        f"checkpoint {folder} is damaged ({what}): delete that folder to go on from the checkpoint before it."
-    )
+def _verify(folder: Path, name: str, content: dict[str, Any]) -> None:
+    try:
+        found = _sum(folder / name)
+    except OSError as error:
+        raise _Damaged(folder, f"{name} cannot be read") from error
+    if found != content["files"].get(name):
+        raise _Damaged(folder, f"{name} does not match its checksum")
+
+
+class _Damaged(CheckpointError):
+    def __init__(self, folder: Path, what: str) -> None:
+        super().__init__(
+            f"checkpoint {folder} is damaged ({what}): delete that folder to go on from the checkpoint before it."
+        )
+        self.what = what

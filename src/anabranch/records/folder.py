@@ -1,7 +1,10 @@
 """A run's folder: the resolved `config.toml`, `steps.jsonl`, `summary.json`, `model.safetensors`, checkpoints."""
 
 import fcntl
+import itertools
 import json
+import os
+import shutil
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -12,12 +15,15 @@ from typing import Any
 import tomli_w
 
 from anabranch.data import Note
-from anabranch.errors import CheckpointError, UsageError, flag
+from anabranch.errors import CheckpointError, StorageError, UsageError, flag
+from anabranch.notices import notice
 from anabranch.options.config import TERMS, Config
 from anabranch.options.model import PROGRAM, ModelDescription
 from anabranch.options.tables import stored_config, tables
+from anabranch.records.checkpoint import set_aside_damaged
 from anabranch.records.whereabouts import is_path, located
-from anabranch.system.files import make_folder, write_text
+from anabranch.system.environment import environment
+from anabranch.system.files import make_folder, storage_error, write_json, write_text
 from anabranch.wording import counted
 
 
@@ -79,16 +85,57 @@ class RunFolder:
         known = (self.config, self.steps, self.summary, self.model, self.environment, self.data, self.cluster)
         return (*known, self.events, self.checkpoints, *(self.path / name for name in more))
 
-    def create(self, config: Config) -> None:
-        """Make the folder, with its `config.toml`.
+    def create(self, config: Config, *, overwrite: bool = False) -> None:
+        """Make the folder, with `config.toml` and `environment.json`. Of several processes that try, one succeeds.
+
+        To `overwrite` is to delete the files of the run that is there, and no others.
 
         Raises:
             UsageError: there is something in it already.
             StorageError: it cannot be written.
         """
-        self.check_free()
+        if overwrite:
+            self._clear()
+        else:
+            self.check_free()
         make_folder(self.path)
-        write_text(self.config, tomli_w.dumps(tables(config)))
+        try:
+            self.config.touch(exist_ok=False)
+        except FileExistsError:
+            raise UsageError(f"another run has just begun in {self.path}: give each its own {flag('out')}.") from None
+        except OSError as error:
+            raise storage_error(self.config, error) from error
+        try:
+            write_text(self.config, tomli_w.dumps(tables(config)))
+        except StorageError:
+            self.config.unlink()
+            raise
+        write_json(self.environment, environment())
+
+    def _clear(self) -> None:
+        there = [path for path in self.own if path.exists() and path != self.cluster]  # which may be read
+        if not there:
+            return
+        if not (self.config.exists() and self.environment.exists()):
+            raise UsageError(f"{there[0]} is not of a run, and is not overwritten: choose another {flag('out')}.")
+        with self.held():
+            for path in reversed(there):
+                if path.is_dir() and not path.is_symlink():
+                    shutil.rmtree(path)
+                else:
+                    path.unlink()
+        if kept := sorted(path.name for path in self.path.glob("[!.]*")):
+            notice(f"{self.path} keeps what the new run does not write: {', '.join(kept)}.")
+
+    def recover(self) -> None:
+        """Get ready to go on from the newest checkpoint that is sound, unless there is no need.
+
+        Raises:
+            UsageError: another process trains here.
+        """
+        if not self.summary.exists():
+            with self.held():
+                set_aside_damaged(self.checkpoints)
 
     def check_free(self) -> None:
         """Refuse a folder in which something is, for a new run: before data are read, which may take long.
@@ -200,8 +247,25 @@ def default_path(config: Config) -> Path:
     data = Path(config.data.data).stem
     model = config.model.model.replace(":", "-").replace("/", "-")
     base = f"{data}-{model}-{time.strftime('%Y%m%d-%H%M%S')}"
-    paths = (Path("runs") / (base + (f"-{n}" if n else "")) for n in range(1000))
-    return next(path for path in paths if not path.exists())
+    paths = (Path("runs") / (base + (f"-{n}" if n else "")) for n in itertools.count())
+    return next(path for path in paths if not os.path.lexists(path))
+
+
+def claimed_path(config: Config) -> Path:
+    """As `default_path`, and made at once: the tasks of an array may all begin in one second.
+
+    Raises:
+        StorageError: it cannot be made.
+    """
+    while True:
+        make_folder((path := default_path(config)).parent)
+        try:
+            path.mkdir()
+        except FileExistsError:
+            continue
+        except OSError as error:
+            raise storage_error(path, error) from error
+        return path
 
 
 def saved_config(folder: RunFolder) -> Config:

@@ -51,6 +51,9 @@ def _declared(path: str) -> Entry:
 
 CATALOGUE: dict[str, Entry] = {entry.name: entry for entry in map(_declared, _CLASSES)}
 
+SELF_CONTAINED = ("allreduce", "averaging", "post-local", "bmuf", "diloco", "easgd-sync")
+"""Strategies whose workers go in step, and need nothing but their own minibatches, one after another."""
+
 _NAMED = Named("strategy", "class", "use a strategy of `anabranch train --help`, or a module in this folder.")
 
 
@@ -137,6 +140,13 @@ def name_of(strategy: Strategy) -> str | None:
     """What the catalogue calls strategies of this class; None of one that is not in it."""
     made = {name: entry.make(DEFAULT_RULE) for name, entry in CATALOGUE.items()}
     return next((name for name, one in made.items() if type(one) is type(strategy)), None)
+
+
+def is_self_contained(strategy: Strategy) -> bool:
+    """Whether it is like those of `SELF_CONTAINED`, as a user's own without a parameter server is taken to be."""
+    ours = next(filter(None, map(declaration_of, type(strategy).__mro__)), None)
+    known = ours.name in SELF_CONTAINED if ours else not hasattr(strategy, "hosting")
+    return known and not getattr(strategy, "balance", False)
 
 
 def strategy(name: str, rule: Rule, options: Mapping[str, Any]) -> Strategy:

@@ -92,6 +92,7 @@ class Shard:
         whole: the rows of all ranks, where `source` holds this rank's alone.
         adopted: how many of `members` were another's.
         ordered: whether every epoch visits them in the order of `members`, and not in one of its own.
+        largest: examples of the rank that has most, where each has brought its own; 0 where they were dealt out.
     """
 
     source: Rows
@@ -105,6 +106,7 @@ class Shard:
     whole: Rows | None = None
     adopted: int = 0
     ordered: bool = False
+    largest: int = 0
 
     @classmethod
     def at(
@@ -137,6 +139,24 @@ class Shard:
         """As `at`, where every rank works."""
         return cls.at(source, comm, 0, batch_size, seed, dtype)
 
+    @classmethod
+    def own(
+        cls, source: Rows, comm: Communicator, sizes: Sequence[int], batch_size: int, seed: int, dtype: torch.dtype
+    ) -> "Shard":
+        """All of `source`, where the ranks have brought parts of these `sizes`; a smaller one has smaller batches.
+
+        Raises:
+            UsageError: a part has fewer examples than an epoch has steps.
+        """
+        least, most = min(sizes), max(sizes)
+        if most > least * batch_size:
+            raise UsageError(
+                f"rank {sizes.index(least)} has {least:,} examples, too few to keep step with the {most:,} of rank "
+                f"{sizes.index(most)}: make the parts more equal, or use {flag('batch_size')} {-(-most // least)}."
+            )
+        shard = cls(source, torch.arange(len(source)), sum(sizes), comm.rank, comm.size, batch_size, seed, dtype)
+        return replace(shard, ordered=_in_turn(source), largest=most)
+
     def adopting(self, dead: frozenset[int]) -> "Shard":
         """This rank's own shard, with its part of those of the ranks that are dead: all the living share them."""
         alive = [rank for rank in range(self.size) if rank not in dead]
@@ -156,6 +176,8 @@ class Shard:
     @property
     def steps(self) -> int:
         """Batches an epoch: on every rank; or, of a rank that serves, of all the others together."""
+        if self.largest:
+            return -(-self.largest // self.batch_size)
         each = sharding.steps_per_epoch(self.total, self.size, self.batch_size)
         return each * self.size if self.rank == SERVES else each
 
@@ -164,6 +186,9 @@ class Shard:
         if self.ordered:
             steps = -(-len(self) // self.batch_size) if self.adopted else self.steps
             positions = list(torch.tensor_split(torch.arange(len(self)), steps))
+        elif self.largest:
+            (order,) = sharding.pass_batches(len(self), epoch, self.rank, self.seed, len(self))
+            positions = list(torch.tensor_split(order, self.steps))
         elif self.adopted:
             positions = sharding.pass_batches(len(self), epoch, self.rank, self.seed, self.batch_size)
         else:

@@ -239,7 +239,7 @@ class Task:
 
     def save(self, comm: Communicator) -> None:
         """Write a checkpoint, together with all ranks of `comm`."""
-        self._monitor.save(self._state(), comm)
+        self._monitor.save(self.state(), comm)
 
     def tell(self, each: Sequence[Throughput], staleness: float | None) -> None:
         """Hand on what each worker did in the epoch that ends, and the mean staleness of its gradients."""
@@ -317,7 +317,8 @@ class Task:
         errors = [error for error, _ in itertools.groupby(self.errors)] if self._own_pace else self.errors
         return self.epoch >= self.stopping.limit or self.stopping.done(errors)
 
-    def _state(self) -> TaskState:
+    def state(self) -> TaskState:
+        """What a checkpoint holds of this rank."""
         tensors = dict(self._kept)
         for number, optimizer in enumerate(self._optimizers):
             tensors |= {f"optimizer.{number}.{name}": tensor for name, tensor in optimizer.state().items()}

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from anabranch import __version__
-from anabranch.system.launch import cores
+from anabranch.system.cores import cores
 
 PACKAGES = ("torch", "numpy", "numba", "mpi4py")
 GIT_SECONDS = 5.0  # a repository on a slow network must not hold up a run

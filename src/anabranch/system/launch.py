@@ -8,9 +8,9 @@ import subprocess
 import sys
 import tempfile
 import threading
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
-from fractions import Fraction
 from pathlib import Path
 from typing import IO
 
@@ -38,22 +38,6 @@ UNBUFFERED = ("--stream-buffering", "0")
 
 Naming = Callable[[int], str]
 """The subject of a sentence about a rank."""
-
-WORTH_THREADS = 10_000_000  # parameters times batch size, from where several threads pay
-
-
-def cores() -> int:
-    """Processor cores that this process may use."""
-    return len(os.sched_getaffinity(0))
-
-
-def useful_threads(parameters: int, batch: int, cores: int) -> int:
-    """Threads for one rank that has so many cores: all of them, or one where a step is too short to be shared.
-
-    A batch of matrix products of 10 million multiplications takes 0.2 ms on one core, about what two threads spend on
-    meeting each other when another process wants a core.
-    """
-    return cores if parameters * batch >= WORTH_THREADS else 1
 
 
 def run_mpirun(
@@ -108,13 +92,14 @@ def _run(
         report = Path(private) / "report"
         environment = os.environ | {
             REPORT: str(report),
+            "PYTHONFAULTHANDLER": "1",  # shows where a rank has crashed
             "PRTE_ALLOW_RUN_AS_ROOT": "1",
             "PRTE_ALLOW_RUN_AS_ROOT_CONFIRM": "1",
         }
         if on_terminal(sys.stdout):
             environment[TERMINAL] = str(shutil.get_terminal_size().columns)
         command = [*launcher(private), sys.executable, "-m", "anabranch", *arguments]
-        return _reported(report, supervise(command, environment, report), at_once, failing, naming)
+        return _reported(report, supervise(command, environment, report, private=private), at_once, failing, naming)
 
 
 def find_mpirun() -> str:
@@ -148,7 +133,8 @@ def mpirun_command(mpirun: str, ranks: int, private: str, *, surviving: bool = F
         command += ["--with-ft", "ulfm"]
     if version >= BY_LINES and on_terminal(sys.stdout) and _said(mpirun, *UNBUFFERED).returncode == 0:
         command += UNBUFFERED  # it keeps what has no end of a line yet, as a bar that moves has none
-    settings = {"mpi_yield_when_idle": "1"}
+    # Open MPI's handler of crashes needs malloc, and so waits for ever where malloc itself has crashed.
+    settings = {"mpi_yield_when_idle": "1", "opal_signal": ""}
     if Path(mpirun).parent == Path(sys.executable).parent and version >= OF_THE_WHEEL:
         # The wheel knows no fast network, and naming its components cuts the start from 1.3 to 0.3 seconds. A site's
         # own MPI chooses for itself, and so does an Open MPI 4 (of conda, or Debian's), which ends at the name `sm`.
@@ -186,12 +172,17 @@ class Ending:
 
 
 def supervise(
-    command: Sequence[str], environment: Mapping[str, str], report: Path, patience: float = ENDING_SECONDS
+    command: Sequence[str],
+    environment: Mapping[str, str],
+    report: Path,
+    patience: float = ENDING_SECONDS,
+    private: str = "",
 ) -> Ending:
     """Run mpirun by `command`, pass on signals and what it says, and wait until it has ended.
 
     Once a rank has written `report`, nothing is left to do: an mpirun that then takes more than `patience` seconds
     hangs (Open MPI 5 with fault tolerance sometimes does, after an abort or a death) and is stopped, with its ranks.
+    So it is if this process is killed; the folder `private` is deleted then.
     """
     process: subprocess.Popen[bytes] | None = None
     signals = 0
@@ -213,7 +204,8 @@ def supervise(
             process.terminate()
         reader = threading.Thread(target=_pass_stderr, args=(process.stderr, remarks), daemon=True)
         reader.start()
-        code = _wait(process, report, patience)
+        with _guarded(process, private):
+            code = _wait(process, report, patience)
         reader.join(patience)  # ranks that outlive their mpirun would hold its pipe open
     finally:
         for number, handler in before.items():
@@ -221,6 +213,16 @@ def supervise(
         if process is not None and process.stderr is not None:
             process.stderr.close()
     return Ending(code, "".join(remarks), signals)
+
+
+@contextmanager
+def _guarded(launcher: subprocess.Popen[bytes], private: str) -> Iterator[None]:
+    """Have a shell end `launcher` and clean up if this process is killed, which closes the pipe that it reads."""
+    script = 'read _ || { kill -TERM "$1"; sleep 5; kill -KILL "-$1"; rm -rf -- "$2"; }'
+    command, nowhere = ["/bin/sh", "-c", script, "sh", str(launcher.pid), private], subprocess.DEVNULL
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=nowhere, stderr=nowhere, start_new_session=True) as sh:
+        yield
+        sh.communicate(b"\n")
 
 
 def _wait(process: subprocess.Popen[bytes], report: Path, patience: float) -> int:
@@ -279,8 +281,3 @@ def _reported(place: Path, ending: Ending, at_once: str, failing: str, naming: N
 
 def _shared_memory() -> str | None:
     return "/dev/shm" if Path("/dev/shm").is_dir() and os.access("/dev/shm", os.W_OK) else None
-
-
-def share_of_cores(users: Sequence[int]) -> int:
-    """Whole cores, at least one, out of some that have so many users each."""
-    return max(1, int(sum(Fraction(1, number) for number in users)))

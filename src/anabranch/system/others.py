@@ -4,8 +4,6 @@ import os
 import time
 from pathlib import Path
 
-from anabranch.system.launch import cores
-
 MUCH = 0.1  # part of the cores' time, from which on measurements suffer
 _TICKS = 100  # of the kernel's accounts, a second
 _BUSY = (0, 1, 2, 5, 6, 7)  # of the columns of /proc/stat: user, nice, system, irq, softirq, steal
@@ -23,7 +21,7 @@ class LoadWatch:
         if not spent or now == since:
             return 0.0
         theirs = (spent - all_before) - (own - own_before)
-        return min(max(theirs / (now - since) / cores(), 0.0), 1.0)
+        return min(max(theirs / (now - since) / len(os.sched_getaffinity(0)), 0.0), 1.0)
 
 
 def disturbance(share: float) -> str:

@@ -2,7 +2,11 @@
 
 import ctypes
 import os
-from collections.abc import Mapping, MutableMapping
+import sys
+import traceback
+from collections.abc import Iterator, Mapping, MutableMapping, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
 from functools import cache
 from pathlib import Path
 from typing import IO, NamedTuple
@@ -21,13 +25,32 @@ _PAIRS = (  # rank and size; the innermost launcher first, for what it starts in
     ("SLURM_PROCID", "SLURM_STEP_NUM_TASKS"),
     ("PMI_RANK", "PMI_SIZE"),
 )
+_UNCOUNTED = ("PMIX_RANK", "PALS_RANKID", "ALPS_APP_PE")  # ranks without a size; the last two are Cray's launchers'
+_SPECIAL_STEPS = 0xFFFFFFF0  # from here on Slurm numbers what are no steps of srun: the batch script, salloc's shell
 
-_LOCAL = ("OMPI_COMM_WORLD_LOCAL_RANK", "MPI_LOCALRANKID", "SLURM_LOCALID")  # likewise, of the rank on its machine
+# Likewise, of the rank on its machine, and of how many are there.
+_LOCAL = ("OMPI_COMM_WORLD_LOCAL_RANK", "MPI_LOCALRANKID", "PALS_LOCAL_RANKID", "SLURM_LOCALID")
+_LOCAL_SIZES = ("LOCAL_WORLD_SIZE", "OMPI_COMM_WORLD_LOCAL_SIZE", "MPI_LOCALNRANKS", "PALS_LOCAL_SIZE")
+
+IN_ONE_PROCESS = ("single", "simulated")
+"""The worlds that join nobody."""
+
+_ALONE = ContextVar("alone", default=False)
 
 
 class _Place(NamedTuple):
     rank: int
     size: int
+
+
+@contextmanager
+def on_its_own(alone: bool = True) -> Iterator[None]:
+    """Have this process be nobody's rank for a while, if it is to be `alone`: each task is a run of its own."""
+    token = _ALONE.set(alone)
+    try:
+        yield
+    finally:
+        _ALONE.reset(token)
 
 
 def started_ranks(environment: Mapping[str, str] = os.environ) -> int:
@@ -37,28 +60,79 @@ def started_ranks(environment: Mapping[str, str] = os.environ) -> int:
     does not say how many there are.
     """
     place = _place(environment)
-    if torch_ranks(environment):
+    if _ALONE.get() or torch_ranks(environment):
         return 0
     if place is None:
-        return int("PMIX_RANK" in environment)
+        return int(_first(environment, _UNCOUNTED) is not None)
     return place.size if place.size > 1 else 0
 
 
 def own_rank(environment: Mapping[str, str] = os.environ) -> int:
     """This process's rank among those that mpirun, srun or torchrun has started; 0 without one."""
+    if _ALONE.get():
+        return 0
+    if group_ranks():
+        return int(sys.modules["torch.distributed"].get_rank())
     if torch_ranks(environment):
         return _number(environment, "RANK") or 0
     place = _place(environment)
-    return place.rank if place else _number(environment, "PMIX_RANK") or 0
+    return place.rank if place else _first(environment, _UNCOUNTED) or 0
 
 
+@on_its_own(False)  # tasks that train alone must not all take the first GPU
 def local_rank(environment: Mapping[str, str] = os.environ) -> int:
     """As `own_rank`, but among those on this machine."""
-    if torch_ranks(environment):
+    if torch_ranks(environment) or (group_ranks() and "LOCAL_RANK" in environment):
         return _number(environment, "LOCAL_RANK") or 0
-    if not started_ranks(environment):
+    if started_ranks(environment):
+        return _first(environment, _LOCAL) or 0
+    return own_rank(environment) if group_ranks() else 0
+
+
+def local_ranks(environment: Mapping[str, str] = os.environ) -> int:
+    """How many processes the launcher has started on this machine; 1 without one."""
+    place = _place(environment)
+    spread = -(-place.size // (_number(environment, "SLURM_STEP_NUM_NODES") or 1)) if place else 1
+    return _first(environment, _LOCAL_SIZES) or spread or 1
+
+
+def group_ranks() -> int:
+    """How many processes the program's own group of torch.distributed has; 0 without one, and for one alone."""
+    distributed = sys.modules.get("torch.distributed")
+    if _ALONE.get() or distributed is None or not (distributed.is_available() and distributed.is_initialized()):
         return 0
-    return next((found for name in _LOCAL if (found := _number(environment, name)) is not None), 0)
+    size = int(distributed.get_world_size())
+    return size if size > 1 else 0
+
+
+def announced_ranks(environment: Mapping[str, str] = os.environ) -> int:
+    """How many processes `init_process_group` would find by the variables that Kubeflow and others set; or 0."""
+    size = _number(environment, "WORLD_SIZE") or 0
+    return size if size > 1 and {"RANK", "MASTER_ADDR", "MASTER_PORT"} <= environment.keys() else 0
+
+
+def in_pool() -> bool:
+    """Whether MPI's ranks are a pool of mpi4py.futures or dask-mpi, whose master never makes a worker's calls."""
+    callers = (frame.f_globals.get("__package__") for frame, _ in traceback.walk_stack(sys._getframe()))
+    return "dask_mpi" in sys.modules or "mpi4py.futures" in callers
+
+
+def idle_tasks(environment: Mapping[str, str] = os.environ) -> int:
+    """How many tasks the job of Slurm has whose script, or shell, has started this process without srun; else 0."""
+    tasks = _first(environment, ("SLURM_NTASKS", "SLURM_NPROCS")) or 0
+    return tasks if tasks > 1 and _place(environment) is None and not launched(environment) else 0
+
+
+def restarted(environment: Mapping[str, str] = os.environ) -> bool:
+    """Whether torchrun, or Slurm by a requeue, has started the same command before."""
+    return any(_number(environment, name) for name in ("TORCHELASTIC_RESTART_COUNT", "SLURM_RESTART_COUNT"))
+
+
+def may_be_restarted(environment: Mapping[str, str] = os.environ) -> bool:
+    """As `restarted`, or nobody knows: each machine's torchrun counts only the restarts for its own ranks' failures."""
+    return restarted(environment) or (
+        not on_one_machine(environment) and bool(_number(environment, "TORCHELASTIC_MAX_RESTARTS"))
+    )
 
 
 def torch_ranks(environment: Mapping[str, str] = os.environ) -> int:
@@ -68,7 +142,7 @@ def torch_ranks(environment: Mapping[str, str] = os.environ) -> int:
     """
     marked = STORE in environment or "TORCHELASTIC_RUN_ID" in environment
     processes = _number(environment, "WORLD_SIZE") or 0
-    return processes if marked and processes > 1 else 0
+    return processes if marked and processes > 1 and not _ALONE.get() else 0
 
 
 def on_one_machine(environment: Mapping[str, str] = os.environ) -> bool:
@@ -129,7 +203,9 @@ def refuse_torchrun(again: str, environment: Mapping[str, str] = os.environ) -> 
 
 def _place(environment: Mapping[str, str]) -> _Place | None:
     """Among the ranks of the innermost launcher that tells how many it has started."""
-    for rank, size in _PAIRS:
+    step = _number(environment, "SLURM_STEPID")
+    older = [("SLURM_PROCID", "SLURM_NPROCS")] if step is not None and step < _SPECIAL_STEPS else []
+    for rank, size in (*_PAIRS, *older):
         if (count := _number(environment, size)) is None or rank not in environment:
             continue
         if size == "MPI_LOCALNRANKS":  # of this machine alone
@@ -152,6 +228,10 @@ def _typed(environment: Mapping[str, str]) -> bool:
 def _is_task(environment: Mapping[str, str]) -> bool:
     """Whether this is the first task of a step on its node, or a part of its script."""
     return "SLURM_STEP_ID" in environment and _number(environment, "SLURM_TASK_PID") == os.getpgrp()
+
+
+def _first(environment: Mapping[str, str], names: Sequence[str]) -> int | None:
+    return next((found for name in names if (found := _number(environment, name)) is not None), None)
 
 
 def _number(environment: Mapping[str, str], name: str) -> int | None:

@@ -74,7 +74,8 @@ def same_data(dataset: Dataset, comm: Communicator, folder: RunFolder | None) ->
     same, difference = _as_in(first, dataset)
     if difference:
         raise DataError(
-            f"{dataset.name} on rank {comm.rank} is not what rank 0 has ({difference}): give all ranks the same data."
+            f"{dataset.name} on rank {comm.rank} is not what rank 0 has ({difference}): give all ranks the same data. "
+            "(anabranch.fit takes a part from each with partitioned=True.)"
         )
     return same
 
@@ -112,4 +113,4 @@ def _as_in(first: Sketch, dataset: Dataset) -> tuple[Dataset, str | None]:
 
 
 def _sketch(dataset: Dataset) -> Sketch:
-    return sketch(dataset.train, dataset.test, dataset.classes)
+    return dataset.partitions.sketch if dataset.partitions else sketch(dataset.train, dataset.test, dataset.classes)

@@ -22,7 +22,7 @@ from anabranch.training.data_servers import Read, as_they_are
 from anabranch.training.resolve import make_ready
 from anabranch.training.run import ResolvedRun
 from anabranch.training.trainer import Trainer
-from anabranch.training.world import agreed, check_same_options, with_server
+from anabranch.training.world import agreed, check_same_options, check_shared, with_server
 
 R = TypeVar("R")
 Folder = TypeVar("Folder", bound=RunFolder | None)
@@ -63,6 +63,8 @@ def set_up(
         make_ready(config.training.dtype, display)  # while the first rank loads the data
     ready = agreed(comm, lambda: None if comm.rank else first(), foreseen)
     dtype, device, path = json.loads(share_text(comm, json.dumps(_decisions(*ready) if ready else None)))
+    if path is not None:
+        check_shared(Path(path), comm)
     run = agreed(comm, lambda: ready[0] if ready else resolved(config.changed(dtype=dtype, device=device)), foreseen)
     return run, cast(Folder, None if path is None else RunFolder(Path(path)))
 

@@ -28,7 +28,7 @@ from anabranch.options.settled import chosen_steps, settled
 from anabranch.options.steps import TRIAL, tell_idle
 from anabranch.records.eventfiles import check_tensorboard
 from anabranch.records.progress import Display
-from anabranch.system.launch import useful_threads
+from anabranch.system.cores import useful_threads
 from anabranch.training import plans
 from anabranch.training.build import fitting_model, outlined
 from anabranch.training.device import decided, decided_on_gpu, with_device
@@ -67,15 +67,16 @@ def resolve(
     if not config.model.description.layered:
         dataset = as_taken(outline, dataset, FLOAT32)
     gaussian = isinstance(outline, DBN) and outline.layers[0].units == "gaussian"
-    variance = variance_of(dataset.train) if gaussian else None
+    pooled = dataset.partitions
+    variance = (pooled.variance if pooled else variance_of(dataset.train)) if gaussian else None
     made = settled(
         replace(config, model=model),
-        len(dataset.train),
+        dataset.examples,
         layerwise=isinstance(outline, DBN),
         variance=variance,
-        offset=0.0 if dataset.train.shape else offset_of(dataset.train),
+        offset=0.0 if dataset.train.shape else pooled.offset if pooled else offset_of(dataset.train),
     )
-    if len(dataset.train) >= TRIAL and (told := chosen_steps(config, made)):
+    if dataset.examples >= TRIAL and (told := chosen_steps(config, made)):
         for line in wrapped(told, COLUMNS):
             display.say(line)
     config = made
@@ -88,9 +89,9 @@ def resolve(
     run = _checked(config, dataset, parts, threads, layerwise=isinstance(outline, DBN))
     if not any(isinstance(part, TAKING_ANY_SIZE) for part in outline.modules()):
         tell_large_inputs(dataset.train, dataset.name, "choose the scale standard (or minmax, for pictures)")
-    tell_idle(len(dataset.train), run.workers, run.training.entry)
+    tell_idle(dataset.examples, run.workers, run.training.entry)
     if parts.loss is None:  # else it may ignore classes
-        if not tell_regression(dataset):
+        if not (pooled or tell_regression(dataset)):
             tell_absent_classes(dataset)
     elif dataset.train.labels is not None:
         tell_large_targets(dataset.train.labels, dataset.name)
@@ -104,7 +105,7 @@ def resolve(
 
 def _checked(config: Config, dataset: Dataset, parts: UserObjects, threads: int, *, layerwise: bool) -> ResolvedRun:
     """The run that `config`, with nothing left open, describes."""
-    options, examples, kind = PhaseOptions.of(config.training), len(dataset.train), config.model.description.kind
+    options, examples, kind = PhaseOptions.of(config.training), dataset.examples, config.model.description.kind
     if config.run.tensorboard:
         check_tensorboard()
     check_sharding(examples, config.parallel.workers, options.batch)
@@ -147,7 +148,7 @@ def _finetuning(config: Config, examples: int) -> Phase[Supervision]:
 
 def _check_smallest(run: ResolvedRun, network: nn.Module) -> None:
     """Refuse batches of one example where a user's own network cannot learn from one."""
-    n, workers, parts = len(run.dataset.train), run.workers, run.training.plan.accumulate
+    n, workers, parts = run.dataset.examples, run.workers, run.training.plan.accumulate
 
     def learns(size: int) -> bool:
         return smallest_batch(n, workers, size * parts) // parts // run.config.parallel.microbatches > 1

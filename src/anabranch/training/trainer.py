@@ -272,6 +272,8 @@ class Trainer:
             run.dataset.train.labels,
             run.config.finetuning if name == FINE_TUNING else run.config.training,
         )
+        if run.dataset.partitions:  # a part may have few of the classes
+            labels = run.dataset.test.labels
         if labels is None or len(labels) < TRIAL or run.parts.loss is not None or not self._examination.classifies:
             return None
         guessing = loss_of_guessing(labels, run.dataset.classes, run.config.model.outputs)
@@ -301,6 +303,8 @@ class Trainer:
     def _shard(self, comm: Communicator, phase: Phase[Any]) -> Shard:
         run = self.resolved
         rows = placed(prefetched(self._rows(comm), self.prefetcher), run.numerics.device)
+        if run.dataset.partitions:
+            return Shard.own(rows, comm, run.dataset.partitions.sizes, phase.batch, run.seed, run.numerics.weights)
         return Shard.at(rows, comm, phase.servers, phase.batch, run.seed, run.numerics.weights)
 
 

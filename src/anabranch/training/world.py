@@ -1,28 +1,46 @@
 """A run's world: which it is, who serves parameters there, and that its ranks agree."""
 
 import json
+import os
+import platform
+import secrets
+import time
 from collections.abc import Callable
-from typing import Any, TypeVar
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, TypeVar, get_args
 
 import torch
 
 from anabranch.comm.base import Communicator, Feature
-from anabranch.comm.processes import PROCESSES, processes
-from anabranch.comm.tensors import share_text
-from anabranch.errors import AnabranchError, UsageError, flag
+from anabranch.comm.tensors import gather_all, share_text
+from anabranch.errors import AnabranchError, UsageError, flag, unknown_name
 from anabranch.fields import Usual
+from anabranch.notices import notice
 from anabranch.options.checks import check_before_launch
 from anabranch.options.config import TERMS, Config, World
 from anabranch.records.progress import Display
 from anabranch.server.probe import ProbeResult, probe
 from anabranch.strategies.catalogue import find
 from anabranch.system import gpus
-from anabranch.system.launch import cores
-from anabranch.system.started import started_ranks, torch_ranks
+from anabranch.system.cores import Allotment, allotment, least_share, unjoined_share
+from anabranch.system.files import write_text
+from anabranch.system.started import (
+    IN_ONE_PROCESS,
+    announced_ranks,
+    group_ranks,
+    in_pool,
+    joinable_ranks,
+    refuse_torchrun,
+    started_ranks,
+    torch_ranks,
+)
 from anabranch.wording import counted
 
 ONE_NODE = frozenset({Feature.SHARED, Feature.WINDOW})  # what workers need that share all parameters, and count in turn
 SERVED = ProbeResult(False, "the strategy, or one of its options, needs a server")
+
+_VISIBLE_SECONDS = 10.0  # until a network file system shows a new file
 
 R = TypeVar("R")
 
@@ -37,8 +55,7 @@ def with_world(config: Config) -> Config:
     if config.training.device == "cuda":
         gpus.check()
     world, workers = config.parallel.world, config.parallel.workers
-    launched: World = "torch" if torch_ranks() else "mpi"
-    started = torch_ranks() or started_ranks()
+    launched, started = found_ranks(world)
     check_before_launch(config)
     if world == "auto":
         world = launched if started else "single" if config.layout.ranks == 1 else "simulated"
@@ -56,20 +73,57 @@ def with_world(config: Config) -> Config:
     return config.changed(world=world, workers=workers)
 
 
-def join(config: Config, comm: Communicator | None = None) -> tuple[Communicator | None, int]:
-    """The communicator of all ranks, None where this process holds them all; and its cores. Collective.
+def found_ranks(asked: World) -> tuple[World, int]:
+    """In which world this process is a rank, and among how many; 0 where it is none. `asked` decides between two."""
+    group, started = group_ranks(), started_ranks()
+    by_mpirun = group == started and "OMPI_COMM_WORLD_SIZE" in os.environ  # srun's tasks may have no MPI
+    if torch_ranks() or (group and asked != "mpi" and (asked == "torch" or not by_mpirun)):
+        return "torch", group or torch_ranks()
+    if started == 1 and asked in ("auto", "mpi"):  # the launcher does not say how many
+        from anabranch.comm.mpi.world import size  # starts MPI
 
-    Args:
-        config: all options, their world decided.
-        comm: of all ranks, where a program has joined them already.
+        return "mpi", size()
+    return "mpi", started
+
+
+def joins_nobody(asked: World) -> bool:
+    """Whether a program that has `asked` for this world trains in its own process, whatever ranks are around it."""
+    return asked in IN_ONE_PROCESS or (asked == "auto" and not group_ranks() and in_pool())
+
+
+def check_started(world: World, ranks: int) -> None:
+    """Refuse a program a world of so many processes, which nobody has started or connected; say who is not joined.
 
     Raises:
-        UsageError: the ranks do not find each other.
+        UsageError: it asks for one.
     """
-    if config.parallel.world not in PROCESSES:
-        return None, cores()
-    own = processes(config.parallel.world)
-    return comm or own.join(config.layout.ranks), own.own_cores()
+    if world not in get_args(World):
+        raise unknown_name("world", str(world), get_args(World))
+    if world == "mpi":
+        refuse_torchrun("python script.py")
+    if world in IN_ONE_PROCESS or started_ranks() or (world != "mpi" and (group_ranks() or torch_ranks())):
+        return
+    if world != "mpi" and (others := announced_ranks()):
+        sentence = (
+            f"WORLD_SIZE tells of {others} processes, but they have no group, so that each would train alone: call "
+            'torch.distributed.init_process_group("gloo") first, or start them by torchrun.'
+        )
+        if world == "torch":
+            raise UsageError(sentence)
+        notice(sentence.replace("would train", "trains"))
+    elif world != "auto" and (joinable_ranks() if world == "mpi" else 1) < ranks:
+        launcher = "mpirun -n {} python" if world == "mpi" else "torchrun --nproc-per-node {}"
+        raise UsageError(
+            "no ranks were started, and a program that runs cannot start itself anew: start it by  "
+            f"{launcher.format(max(ranks, 2))} script.py"
+        )
+
+
+def own_cores(comm: Communicator | None) -> int:
+    """Cores for this process, which is a rank of `comm` or else alone. Collective."""
+    if comm is None:
+        return unjoined_share()
+    return least_share([Allotment(*one) for one in gather_all(comm, allotment())])
 
 
 def with_server(config: Config, comm: Communicator, display: Display) -> Config:
@@ -125,6 +179,35 @@ def check_same_options(config: Config, comm: Communicator) -> None:
             )
 
     agreed(comm, compare, UsageError)
+
+
+def check_shared(folder: Path, comm: Communicator) -> None:
+    """Refuse a folder that is another one on some machine, where its checkpoints would lack a part. Collective.
+
+    Raises:
+        UsageError: names a rank that does not see what rank 0 writes.
+    """
+    token = folder / share_text(comm, f".shared-{secrets.token_hex(8)}")
+
+    def look() -> None:
+        until = time.monotonic() + _VISIBLE_SECONDS
+        while not token.exists():
+            if time.monotonic() > until:
+                raise UsageError(
+                    f"{platform.node()} does not see what rank 0 has written to {folder}, so that no checkpoint would "
+                    f"be whole: choose an {flag('out')} that all machines share."
+                )
+            time.sleep(0.2)
+            for place in (*reversed(folder.parents), folder):  # opening a folder has NFS forget what it knows of it
+                with suppress(OSError):
+                    os.close(os.open(place, os.O_RDONLY))
+
+    agreed(comm, lambda: None if comm.rank else write_text(token, ""))
+    try:
+        agreed(comm, look)
+    finally:
+        if comm.rank == 0:
+            token.unlink(missing_ok=True)
 
 
 def _written(value: Any) -> str:

@@ -13,6 +13,7 @@ from anabranch.comm import checks, records
 from anabranch.comm.abilities import Spent
 from anabranch.comm.base import Feature, Json, Op, Request, Window
 from anabranch.comm.mapped import open_shared
+from anabranch.comm.mpi.alarm import Alarm
 from anabranch.comm.mpi.buffers import buffer
 from anabranch.comm.mpi.failures import Failures, ulfm_is_live
 from anabranch.comm.mpi.library import MPI
@@ -58,6 +59,7 @@ class MpiCommunicator:
         ordered: bool = True,
         stood: Stood | None = None,
         provides: frozenset[Feature] | None = None,
+        alarm: Alarm | None = None,
     ) -> None:
         self.rank = mpi_comm.Get_rank()
         self.size = mpi_comm.Get_size()
@@ -65,7 +67,7 @@ class MpiCommunicator:
         self._ordered = ordered
         self._began, self._stood = time.monotonic(), stood or Stood()
         self._reducer = Reducer(mpi_comm, ordered)
-        self._failures = Failures(mpi_comm, ulfm_is_live())
+        self._failures = Failures(mpi_comm, ulfm_is_live(), alarm)
         self._expected = Expected(mpi_comm, self._failures, self._stood)
         self._receiver = Receiver(mpi_comm, self._failures, self._expected)
         self.provides = self._find_features() if provides is None else provides
@@ -92,12 +94,14 @@ class MpiCommunicator:
     def allreduce(self, x: Tensor, op: Op = "sum") -> None:
         """Reduce `x` over all ranks, in rank order unless `ordered` is off, in place."""
         checks.check_reduction(x, op)
+        self._failures.meet()
         self._reducer.allreduce(x.view(-1), op)
 
     @_translated
     def allgather(self, x: Tensor, out: Tensor) -> None:
         """Concatenate every rank's `x` [n] in rank order into `out` [size * n]."""
         checks.check_allgather(x, out, self.size)
+        self._failures.meet()
         self._comm.Allgather(buffer(x), buffer(out))
 
     @_translated
@@ -105,11 +109,13 @@ class MpiCommunicator:
         """Overwrite `x` on every rank with `root`'s."""
         checks.check_tensor(x, "broadcast")
         checks.check_rank(root, self.size, "broadcast's root")
+        self._failures.meet()
         self._comm.Bcast(buffer(x), root)
 
     @_translated
     def barrier(self) -> None:
         """Wait until all ranks have come here."""
+        self._failures.meet()
         self._comm.Barrier()
 
     @_translated
@@ -118,6 +124,7 @@ class MpiCommunicator:
         checks.check_rank(root, self.size, "gather's root")
         data = torch.frombuffer(bytearray(records.encode(record)), dtype=torch.uint8)
         sizes = torch.empty(self.size, dtype=torch.int64)
+        self._failures.meet()
         self._comm.Gather(buffer(torch.tensor([len(data)])), buffer(sizes), root)
         if self.rank != root:
             self._comm.Gatherv(buffer(data), None, root)
@@ -131,7 +138,10 @@ class MpiCommunicator:
     def send(self, x: Tensor, to: int, tag: int = 0) -> None:
         """Send `x`. Returns when `x` may be reused; a large one waits until the receiver takes it."""
         checks.check_send(x, self.rank, self.size, to, tag)
-        self._comm.Send(buffer(x), to, tag)
+        if alarm := self._failures.alarm:
+            alarm.wait(self._comm.Isend(buffer(x), to, tag))
+        else:
+            self._comm.Send(buffer(x), to, tag)
 
     @_translated
     def recv(self, out: Tensor, source: int | None = None, tag: int = 0, timeout: float | None = None) -> int:
@@ -187,7 +197,7 @@ class MpiCommunicator:
                 "it: use a strategy with a served parameter server, or launch on one node."
             )
         try:
-            with open_window(self._comm, local) as window:
+            with open_window(self._comm, local, self._failures) as window:
                 yield window
         except MPI.Exception as error:
             raise self._failures.translate(error) from error
@@ -196,12 +206,14 @@ class MpiCommunicator:
     def split(self, color: int | None, key: int = 0) -> "MpiCommunicator | None":
         """Part the ranks by `color`, ordered by (`key`, rank). A rank that gives None gets None."""
         checks.check_color(color)
+        self._failures.meet()
         part = self._comm.Split(MPI.UNDEFINED if color is None else color, key)
         return None if part == MPI.COMM_NULL else self._relative(MPI.Intracomm(part))
 
     @_translated
     def of_node(self) -> "MpiCommunicator":
         """The ranks of this node: see `anabranch.comm.abilities`."""
+        self._failures.meet()
         return self._relative(MPI.Intracomm(self._comm.Split_type(MPI.COMM_TYPE_SHARED)))
 
     def alone(self) -> "MpiCommunicator":
@@ -241,7 +253,7 @@ class MpiCommunicator:
         return alive if self._failures.agree(alive is not None) else None
 
     def _relative(self, mpi_comm: MPI.Intracomm, provides: frozenset[Feature] | None = None) -> "MpiCommunicator":
-        relative = MpiCommunicator(mpi_comm, self._ordered, self._stood, provides)
+        relative = MpiCommunicator(mpi_comm, self._ordered, self._stood, provides, self._failures.alarm)
         relative._began = self._began
         return relative
 

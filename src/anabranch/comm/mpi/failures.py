@@ -3,6 +3,7 @@
 import ctypes
 import time
 
+from anabranch.comm.mpi.alarm import Alarm
 from anabranch.comm.mpi.library import MPI
 from anabranch.errors import CommunicationError, PeerLost
 
@@ -30,10 +31,20 @@ def ulfm_is_live() -> bool:
 class Failures:
     """The dead of one communicator. `told`: those that this rank has heard of by an exception or from `dead`."""
 
-    def __init__(self, comm: MPI.Comm, live: bool) -> None:
-        self.live = live
+    def __init__(self, comm: MPI.Comm, live: bool, alarm: Alarm | None = None) -> None:
+        self.live, self.alarm = live, alarm
         self.told: frozenset[int] = frozenset()
         self._comm = comm
+
+    def check_alarm(self) -> None:
+        """Raise RankFailed if another rank has raised an exception, where ranks tell each other of that."""
+        if self.alarm:
+            self.alarm.check()
+
+    def meet(self) -> None:
+        """Return when no rank will miss the next collective operation for an exception; else as `check_alarm`."""
+        if self.alarm:
+            self.alarm.wait(self._comm.Ibarrier())
 
     def dead(self) -> frozenset[int]:
         """Ranks that are known to be dead."""

@@ -31,7 +31,8 @@ class Receiver:
             CommunicationError: the message's size is not that of `out`.
         """
         status = MPI.Status()
-        if source is not None and timeout is None and not self._expected.claims(source, tag):
+        self._failures.check_alarm()
+        if source is not None and timeout is None and not (self._failures.alarm or self._expected.claims(source, tag)):
             message = self._comm.Mprobe(source, tag, status)
         else:
             message = self._await(source, tag, timeout, status)
@@ -53,9 +54,11 @@ class Receiver:
                 raise ReceiveTimeout(f"no message from {peer} (tag {tag}) within {timeout} s.")
             polls += 1
             if polls > _SPINS:
+                self._failures.check_alarm()
                 if source is None:
                     self._failures.check_news()
-                time.sleep(_NAP)
+                if source is None or timeout is not None or not self._failures.alarm:  # else in the place of Mprobe
+                    time.sleep(_NAP)
         return message
 
     def _poll(self, source: int | None, tag: int, status: MPI.Status) -> MPI.Message | None:

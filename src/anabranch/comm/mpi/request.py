@@ -72,6 +72,7 @@ class MpiRequest:
             CommunicationError: it failed, or the message's size is not that of the tensor.
         """
         if not self.advance():
+            self._failures.check_alarm()
             return False
         if isinstance(self._error, MPI.Exception):
             self._error = self._failures.translate(self._error)

@@ -12,6 +12,7 @@ from torch import Tensor
 from anabranch.comm.base import Request
 from anabranch.comm.checks import check_counter, check_exchange, check_rank, check_slice, dtype_name
 from anabranch.comm.mpi.buffers import buffer
+from anabranch.comm.mpi.failures import Failures
 from anabranch.comm.mpi.library import MPI
 from anabranch.comm.requests import Done
 from anabranch.errors import CommunicationError
@@ -28,8 +29,8 @@ _CODES = {dtype: code for code, dtype in enumerate(_TYPES)}
 class MpiWindow:
     """See `anabranch.comm.base.Window`. `lengths` are the ranks' element counts."""
 
-    def __init__(self, win: MPI.Win, local: Tensor, lengths: Sequence[int]) -> None:
-        self.local = local
+    def __init__(self, win: MPI.Win, local: Tensor, lengths: Sequence[int], failures: Failures) -> None:
+        self.local, self._failures = local, failures
         self._win = win
         self._lengths = lengths
         self._type = _TYPES[local.dtype]
@@ -79,6 +80,7 @@ class MpiWindow:
     def fetch_add(self, owner: int, index: int, by: int) -> int:
         """Add `by` to one element of an int64 window and return the value before."""
         check_rank(owner, len(self._lengths), "the window's owner")
+        self._failures.check_alarm()
         check_counter(self.local, owner, index, self._lengths[owner])
         given = buffer(torch.tensor([by]))  # which MPI may read until the flush
         before = torch.zeros(1, dtype=torch.int64)
@@ -88,6 +90,7 @@ class MpiWindow:
 
     def _check(self, operation: str, owner: int, x: Tensor, start: int) -> None:
         check_rank(owner, len(self._lengths), "the window's owner")
+        self._failures.check_alarm()
         check_slice(x, start, self.local, owner, self._lengths[owner], operation)
 
     def _combine(self, owner: int, x: Tensor, start: int, op: MPI.Op) -> None:
@@ -97,8 +100,9 @@ class MpiWindow:
 
 
 @contextmanager
-def open_window(comm: MPI.Intracomm, local: Tensor) -> Iterator[MpiWindow]:
+def open_window(comm: MPI.Intracomm, local: Tensor, failures: Failures) -> Iterator[MpiWindow]:
     """A window over the ranks of `comm`. Its memory ends with it; `MpiWindow.local` is a copy from then on."""
+    failures.meet()
     lengths = _agree(comm, local)
     win = MPI.Win.Allocate(local.nbytes, local.element_size(), comm=comm)
     # Win.Allocate's own memory: on other memory the library progresses only while the owner is inside MPI.
@@ -107,9 +111,10 @@ def open_window(comm: MPI.Intracomm, local: Tensor) -> Iterator[MpiWindow]:
     win.Lock_all()
     win.Sync()
     comm.Barrier()
-    window = MpiWindow(win, exposed, lengths)
+    window = MpiWindow(win, exposed, lengths, failures)
     yield window
     # Not reached when the body fails: closing is collective, and the others may never come.
+    failures.meet()
     comm.Barrier()
     win.Sync()
     window.local = exposed.clone()

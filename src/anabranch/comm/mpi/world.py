@@ -2,13 +2,24 @@
 
 import os
 import sys
-
-import numpy as np
+from contextlib import suppress
 
 from anabranch.comm.mpi import MpiCommunicator
+from anabranch.comm.mpi.alarm import Alarm, ends_within
+from anabranch.comm.mpi.failures import ulfm_is_live
 from anabranch.comm.mpi.library import MPI
-from anabranch.errors import UsageError
-from anabranch.system.launch import share_of_cores
+from anabranch.comm.processes import await_ranks
+from anabranch.comm.tensors import share_text
+from anabranch.errors import CommunicationError, UsageError
+from anabranch.system.started import joinable_ranks, started_ranks
+
+_WAKING_SECONDS = 120.0  # for all ranks to come to their next message, after one has failed
+_FAILING_SECONDS = 2.0  # for all ranks to fail by themselves, where none can be woken
+
+
+def size() -> int:
+    """How many ranks MPI sees."""
+    return MPI.COMM_WORLD.Get_size()
 
 
 def join(expected: int) -> MpiCommunicator:
@@ -18,31 +29,50 @@ def join(expected: int) -> MpiCommunicator:
         UsageError: MPI sees another number of ranks than mpirun or srun started, as it does when the MPI library that
             was loaded is not the one of that mpirun.
     """
-    seen = MPI.COMM_WORLD.Get_size()
-    if seen != expected:
+    return MpiCommunicator(_duplicate(expected))
+
+
+def _duplicate(expected: int) -> MPI.Intracomm:
+    seen = size()
+    if seen != expected and started_ranks() != 1:  # 1: the launcher does not say how many
         library = MPI.Get_library_version().split(",")[0].strip()
         raise UsageError(
             f"{expected} ranks were started, but {library} sees {seen}: start them with the mpirun of that library "
             "(or srun --mpi=pmix), or set MPI4PY_LIBMPI to the libmpi.so of your mpirun."
         )
-    return MpiCommunicator.world()
+    comm, made = MPI.COMM_WORLD.Idup()
+    await_ranks(lambda: "" if any(made.Test() for _ in range(1000)) else "another rank")  # each test is one step of it
+    return comm
 
 
-def own_cores() -> int:
-    """Cores for this rank: those that it may run on, each shared out among the ranks that may run on it too.
+class MpiSession:
+    """See `processes.Session`. Fault tolerance goes on without the dead, for whom an alarm would wait."""
 
-    So it is right whether the launcher binds every rank to cores of its own or lets all run everywhere. The least of
-    all ranks, for a run's record holds one number of threads, on which its bits depend. Collective.
-    """
-    mine = sorted(os.sched_getaffinity(0))
-    users = np.zeros(os.sysconf("SC_NPROCESSORS_CONF"), dtype=np.int32)
-    users[mine] = 1
-    node = MPI.COMM_WORLD.Split_type(MPI.COMM_TYPE_SHARED)
-    node.Allreduce(MPI.IN_PLACE, users, MPI.SUM)
-    node.Free()
-    share = np.array([share_of_cores(users[mine].tolist())])
-    MPI.COMM_WORLD.Allreduce(MPI.IN_PLACE, share, MPI.MIN)
-    return int(share[0])
+    def __init__(self) -> None:
+        self._spare = _duplicate(joinable_ranks())
+        self._alarm = None if ulfm_is_live() or size() == 1 else Alarm(self._spare)
+        self.comm = MpiCommunicator(self._spare.Dup(), alarm=self._alarm)
+
+    def close(self) -> None:
+        """End well."""
+        if self._alarm:
+            self.comm.barrier()
+            self._alarm.close()
+            self._spare.Free()
+
+    def fail(self, reason: str) -> str | None:
+        """Wake the others, and wait for them."""
+        if self._alarm:
+            self._alarm.sound()
+            self._alarm.close()
+        with suppress(MPI.Exception, CommunicationError):  # somebody is dead
+            if ends_within(self._spare.Ibarrier(), _WAKING_SECONDS if self._alarm else _FAILING_SECONDS):
+                spare = MpiCommunicator(self._spare)
+                return share_text(spare, next((str(one) for one in spare.gather(reason) or () if one), ""))
+        return None
+
+
+session = MpiSession
 
 
 def speaks() -> bool:

@@ -6,12 +6,12 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import wraps
-from itertools import count
 from typing import Concatenate, ParamSpec, TypeVar
+from weakref import WeakSet
 
 import torch
 from torch import Tensor
-from torch._C._distributed_c10d import Store, Work
+from torch._C._distributed_c10d import Work
 
 from anabranch.comm import checks, records
 from anabranch.comm.abilities import Spent
@@ -19,31 +19,32 @@ from anabranch.comm.base import Feature, Json, Op, Request, Window
 from anabranch.comm.mapped import machine, open_shared
 from anabranch.comm.reduce import reduce_in_order
 from anabranch.comm.torch.alone import OwnWindow
-from anabranch.comm.torch.group import as_bytes, find_store, make_group
+from anabranch.comm.torch.group import ProcessGroup, as_bytes, disconnect, make_group
 from anabranch.comm.torch.messages import Group, Post, Sending
 from anabranch.comm.torch.reduce import Reducer
+from anabranch.comm.torch.rendezvous import Rendezvous, meet
 from anabranch.errors import ReceiveTimeout, Unsupported, flag
 
 P = ParamSpec("P")
 R = TypeVar("R")
 
-_WORLDS = count()  # names must not come again in one store
 ALONE = frozenset({Feature.ANY_SOURCE, Feature.WINDOW, Feature.SHARED})
 NOT_ALONE = frozenset({Feature.ANY_SOURCE})
 
 
 @dataclass
 class _Process:
-    """What all communicators of this process share. `store` and `post` are None where it is alone.
+    """What all communicators of this process share. `met` and `post` are None where it is alone.
 
     `machines` has a number for the machine of every rank of the world.
     """
 
-    store: Store | None
+    met: Rendezvous | None
     post: Post | None
     machines: tuple[int, ...] = (0,)
     began: float = field(default_factory=time.monotonic)
     stood: float = 0.0  # seconds
+    groups: WeakSet[ProcessGroup] = field(default_factory=WeakSet)
 
 
 def _translated(
@@ -80,31 +81,45 @@ class TorchCommunicator:
         self._splits = 0
         self._place = Group(_number(name), members)
         if self.size > 1:
-            assert process.store is not None
-            self._group = make_group(process.store, name, rank, self.size)
+            assert process.met is not None
+            self._group = make_group(process.met, name, rank, self.size)
+            process.groups.add(self._group)
             self._reducer = Reducer(self._group)
 
     @classmethod
     def world(cls) -> "TorchCommunicator":
-        """All processes that torchrun, or `--world torch`, has started together. Collective.
+        """All processes of the program's own group; or that torchrun, or `--world torch`, has started. Collective.
 
         Raises:
             UsageError: they do not find each other.
         """
-        store, rank, size = find_store()
-        name = f"world {next(_WORLDS)}"
+        met, name = meet(), "world"
+        rank, size = met.rank, met.size
         if size == 1:
-            return cls(_Process(store, None), name, (0,), 0)
-        group = make_group(store, f"{name} messages", rank, size)
+            return cls(_Process(met, None), name, (0,), 0)
+        group = make_group(met, f"{name} messages", rank, size)
         machines = torch.empty(size, dtype=torch.int64)
         group._allgather_base(machines, torch.tensor([_number(machine())])).wait()
-        process = _Process(store, Post(group), tuple(machines.tolist()))
+        process = _Process(met, Post(group), tuple(machines.tolist()))
         return cls(process, name, tuple(range(size)), rank)
 
     @classmethod
     def single(cls) -> "TorchCommunicator":
         """A world of this process only."""
         return cls(_Process(None, None), "world", (0,), 0)
+
+    def close(self) -> None:
+        """End well, with all relatives. Collective."""
+        self.barrier()
+        if self._process.post:
+            self._process.post.close()
+
+    def fail(self, reason: str) -> str:
+        """End with all relatives, as `anabranch.comm.processes.Session` does."""
+        found = self._process.post.fail(reason) if self._process.post else reason
+        for group in self._process.groups:
+            disconnect(group)
+        return found
 
     def clock(self) -> float:
         """Wall-clock seconds since the first communicator of this family was made."""

@@ -1,19 +1,21 @@
 """Process groups of Gloo, made without torch's global ones: a program may have its own beside them."""
 
 import os
+import re
 from collections.abc import Sequence
+from contextlib import suppress
 from datetime import timedelta
 from typing import Any, Protocol, cast
 
 import torch
 from torch import Tensor
-from torch._C._distributed_c10d import FileStore, PrefixStore, ProcessGroupGloo, Store, Work
-from torch.distributed.rendezvous import rendezvous
+from torch._C._distributed_c10d import PrefixStore, ProcessGroupGloo, Work
 
+from anabranch.comm.torch.rendezvous import Rendezvous
 from anabranch.errors import UsageError
-from anabranch.system.started import STORE, on_one_machine
 
-LOOPBACK = "127.0.0.1"
+INTERFACES = "GLOO_SOCKET_IFNAME"
+_UNUSED_TAG = 2**31 - 1
 PATIENCE = timedelta(days=365)  # a rank may compute for long; one that dies closes its connections, which all notice
 
 
@@ -48,32 +50,34 @@ class ProcessGroup(Protocol):
         """Send each rank its part of `x`; their parts come into `out`. The last two say how long the parts are."""
 
 
-def find_store() -> tuple[Store, int, int]:
-    """Where the processes that were started together find each other; this one's rank, and how many they are.
+def make_group(met: Rendezvous, name: str, rank: int, size: int) -> ProcessGroup:
+    """The group `name`, in which this process is `rank` of `size`. Collective among them.
 
     Raises:
-        UsageError: they do not find each other.
+        UsageError: they cannot connect.
     """
-    if path := os.environ.get(STORE):
-        size = int(os.environ["WORLD_SIZE"])
-        return FileStore(path, size), int(os.environ["RANK"]), size
+    gloo: Any = ProcessGroupGloo
+    options, named = gloo._Options(), os.environ.get(INTERFACES, "")
+    options._timeout = PATIENCE
     try:
-        return cast(tuple[Store, int, int], next(rendezvous("env://")))
-    except (RuntimeError, ValueError) as error:
-        reason = str(error).splitlines()[0]
+        options._devices = [gloo.create_device(interface=one) for one in named.split(",") if one] or [
+            gloo.create_device(hostname=met.address) if met.address else gloo.create_default_device()
+        ]
+        return cast(ProcessGroup, gloo(PrefixStore(name, met.store), rank, size, options))
+    except RuntimeError as error:
+        reason = re.sub(r"\[[^]]*:\d+\] ", "", str(error).splitlines()[0])  # without places in Gloo's source
         raise UsageError(
-            f"the ranks of torchrun do not find each other ({reason}): see that MASTER_ADDR and MASTER_PORT name a "
-            "machine and a port that all can reach."
+            f"the ranks cannot connect by {named or met.address or 'the names of their hosts'} ({reason}): set "
+            f"{INTERFACES} to a network interface that all machines share."
         ) from error
 
 
-def make_group(store: Store, name: str, rank: int, size: int) -> ProcessGroup:
-    """The group `name`, in which this process is `rank` of `size`. Collective among them."""
-    gloo: Any = ProcessGroupGloo
-    options = gloo._Options()
-    options._timeout = PATIENCE
-    options._devices = [gloo.create_device(hostname=LOOPBACK) if on_one_machine() else gloo.create_default_device()]
-    return cast(ProcessGroup, gloo(PrefixStore(name, store), rank, size, options))
+def disconnect(group: ProcessGroup) -> None:
+    """Close its connections, which wakes all who wait in it. Gloo does that only when a message is overdue."""
+    for device in range(len(os.environ.get(INTERFACES, "").split(","))):  # tags take the devices in turn
+        for peer in set(range(group.size())) - {group.rank()}:
+            with suppress(RuntimeError):
+                group.recv([torch.empty(1)], peer, _UNUSED_TAG - device).wait(timedelta(milliseconds=1))
 
 
 def as_bytes(x: Tensor) -> Tensor:

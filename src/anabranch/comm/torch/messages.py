@@ -21,8 +21,8 @@ from torch import Tensor
 from torch._C._distributed_c10d import Work
 
 from anabranch.comm.checks import misfit
-from anabranch.comm.torch.group import ProcessGroup, as_bytes
-from anabranch.errors import CommunicationError, PeerLost, ReceiveTimeout
+from anabranch.comm.torch.group import ProcessGroup, as_bytes, disconnect
+from anabranch.errors import CommunicationError, PeerLost, RankFailed, ReceiveTimeout
 
 DTYPES = (
     *(torch.float32, torch.float64, torch.bfloat16, torch.float16, torch.bool, torch.complex64, torch.complex128),
@@ -31,6 +31,7 @@ DTYPES = (
 HEADER = 0  # Gloo's tag for all headers; contents have those from 1 on
 NUMBERS = 2**31 - 1  # of Gloo's tags
 FAREWELL = -1  # in the place of a tag: the sender has ended well
+FAILED = -2  # likewise: it has raised an exception, of which the content tells
 ENDING_SECONDS = 10.0  # for the others to say so, too
 NOTICE_SECONDS = 5.0  # until a connection that broke is known to have
 
@@ -152,11 +153,13 @@ class Post:
         self._expected: list[Receipt] = []
         self._dead: list[int] = []
         self._ended: set[int] = set()
+        self._failure = ""
+        self._farewells: dict[int, list[Work]] = {}  # kept, for Gloo sends nothing of what is gone
         self._peers = [rank for rank in range(group.size()) if rank != group.rank()]
         self._readers = [threading.Thread(target=self._read, args=(rank,), daemon=True) for rank in self._peers]
         for reader in self._readers:
             reader.start()
-        atexit.register(self._close)
+        atexit.register(self.close)
 
     def start_sending(self, x: Tensor, to: int, group: Group, tag: int) -> list[Work]:
         """Get `x` under way; its memory is in use until all that is returned has been waited for."""
@@ -188,14 +191,16 @@ class Post:
             ReceiveTimeout: none has come in time; the receipt is void.
         """
         with self._news:
-            if self._news.wait_for(lambda: receipt.header or self._lost(receipt), timeout) is None:
+            if self._news.wait_for(lambda: receipt.header or self._failure or self._lost(receipt), timeout) is None:
                 self._expected.remove(receipt)
                 raise ReceiveTimeout(f"no message within {timeout} s.")
         if receipt.header is None:
             self.check_sources(receipt)
 
     def check_sources(self, receipt: Receipt) -> None:
-        """Raise PeerLost where nobody can send what `receipt` waits for."""
+        """Raise PeerLost where nobody can send what `receipt` waits for; RankFailed where nobody will."""
+        if self._failure:
+            raise RankFailed("another rank has failed.")
         if receipt.header is None and (lost := self._lost(receipt)):
             raise receipt.group.lost(lost)
 
@@ -209,7 +214,23 @@ class Post:
         with self._news:
             self._news.wait_for(lambda: self._dead or self._ended, NOTICE_SECONDS)
             lost = self._dead[:1] or sorted(self._ended)
-        return group.lost(lost) if lost else error
+        return RankFailed("another rank has failed.") if self._failure else group.lost(lost) if lost else error
+
+    def close(self, reason: str = "") -> None:
+        """Leave with the others, for a `reason` or well: a connection that closes before would look like a death."""
+        atexit.unregister(self.close)
+        for rank in self._peers:
+            self._take_leave(rank, reason)
+        self._await_readers()
+
+    def fail(self, reason: str) -> str:
+        """Tell the others the `reason`, or hear that of the first to fail, and disconnect; that reason, if any."""
+        with self._news:
+            self._news.wait_for(lambda: reason or self._failure, NOTICE_SECONDS)
+        self.close(reason := reason or self._failure)
+        disconnect(self._group)
+        self._await_readers()
+        return reason
 
     def _lost(self, receipt: Receipt) -> list[int] | None:
         """Who is missing: any that died, for without it the others end, too; or all, where all have ended."""
@@ -236,7 +257,12 @@ class Post:
                 self._news.notify_all()
 
     def _deliver(self, header: Header) -> None:
-        if header.tag == FAREWELL:
+        if header.tag == FAILED:
+            text = torch.empty(header.count, dtype=torch.uint8)
+            self._group.recv([text], header.source, header.number).wait()
+            self._failure = self._failure or text.numpy().tobytes().decode()
+            self._take_leave(header.source)  # so it knows that it was heard
+        if header.tag in (FAREWELL, FAILED):
             self._ended.add(header.source)
             return
         receipt = next((receipt for receipt in self._expected if receipt.accepts(header)), None)
@@ -246,13 +272,13 @@ class Post:
             self._expected.remove(receipt)
             receipt.take(header)
 
-    def _close(self) -> None:
-        """Leave with the others: a connection that closes before would look like a death."""
-        works = []
-        for rank in self._peers:
-            with suppress(RuntimeError):  # it is dead
-                works.append(self._send_header(rank, 0, FAREWELL, 0, 0, 0))
+    def _take_leave(self, rank: int, reason: str = "") -> None:
+        with self._news, suppress(RuntimeError):  # it is dead
+            if rank not in self._farewells:
+                text = torch.tensor(list(reason.encode()), dtype=torch.uint8)
+                self._farewells[rank] = self.start_sending(text, rank, Group(0, ()), FAILED if reason else FAREWELL)
+
+    def _await_readers(self) -> None:
         until = time.monotonic() + ENDING_SECONDS
         for reader in self._readers:
             reader.join(max(0.0, until - time.monotonic()))
-        del works  # kept until here, for Gloo sends nothing of what is gone

@@ -10,7 +10,7 @@ from torch.utils.data import DataLoader, IterableDataset
 from torch.utils.data import Dataset as TorchDataset
 
 from anabranch.data.dataset import Dataset
-from anabranch.data.division import assemble
+from anabranch.data.division import Pool, assemble
 from anabranch.data.formats.content import Content, Header
 from anabranch.data.lazy.asked import Unread
 from anabranch.data.lazy.items import Items
@@ -49,6 +49,7 @@ def as_dataset(
     length: int | None = None,
     dtype: torch.dtype = torch.float32,
     as_pictures: Callable[[Array], bool] | None = None,
+    pool: Pool | None = None,
 ) -> tuple[Dataset, Shape | None]:
     """A data set, and the shape of one example where that is no row: ours are rows [features].
 
@@ -71,16 +72,22 @@ def as_dataset(
         dtype: as for `load`.
         as_pictures: whether the module wants whole numbers scaled as those of pictures are, by their largest; unless
             given it does not, for they may be the words of an embedding.
+        pool: as for `assemble`.
 
     Raises:
         UsageError: what cannot be data, or does not go together.
         DataError: their content does not fit together.
     """
-    make = partial(assemble, seed=seed, test_fraction=test_fraction, regression=regression, dtype=dtype)
+    make = partial(assemble, seed=seed, test_fraction=test_fraction, regression=regression, dtype=dtype, pool=pool)
     if isinstance(data, str | Dataset):
         if test is not None:
             raise UsageError("test goes with arrays or a data set of PyTorch: a named one, or ours, has its own.")
         if isinstance(data, Dataset):
+            if pool:
+                raise UsageError(
+                    "an anabranch.Dataset is scaled and numbered by its own examples, and the other ranks' by theirs: "
+                    "with partitioned give a path, or arrays."
+                )
             return data, None
         manner = Manner(labels=labels, header=header, regression=regression, own_module=own_module, rules=rules)
         parts = read(data, manner)

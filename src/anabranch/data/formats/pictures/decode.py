@@ -17,7 +17,7 @@ from anabranch.data.formats.content import is_earlier
 from anabranch.data.progress import with_progress
 from anabranch.data.tensors import Array
 from anabranch.errors import AnabranchError, DataError, UsageError
-from anabranch.system.launch import cores
+from anabranch.system.cores import cores
 from anabranch.wording import quoted
 
 _THREADED_ABOVE = 20_000  # pixels of a picture; of smaller ones most is Python's work, which threads do not share

@@ -1,0 +1,242 @@
+"""What every rank of `test_groups.py` does: all scenarios in one process, which must outlive their failures."""
+
+import hashlib
+import io
+import json
+import os
+import sys
+import traceback
+import warnings
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.nn import functional as F
+
+import anabranch
+from anabranch.data import sharding
+from anabranch.errors import DataError, DivergedError, RankFailed, UsageError
+
+SIZE = 3
+RANK = int(os.environ.get("RANK", os.environ.get("OMPI_COMM_WORLD_RANK", "0")))
+X = torch.rand(180, 6, generator=torch.Generator().manual_seed(0))
+Y = (3 * X[:, 0]).long()
+SCENARIOS = {}
+
+
+def scenario(function):
+    """It asserts what one rank can see, and returns what all must agree on."""
+    SCENARIOS[function.__name__] = function
+    return function
+
+
+def network(seed=0):
+    torch.manual_seed(seed)
+    return nn.Sequential(nn.Linear(6, 8), nn.Tanh(), nn.Linear(8, 3))
+
+
+def digest(arrays):
+    return hashlib.sha256(b"".join(torch.as_tensor(one).detach().numpy().tobytes() for one in arrays)).hexdigest()
+
+
+def fit(model, data=(X, Y), **options):
+    return anabranch.fit(model, data, **{"epochs": 2, "batch_size": 10, "progress": False} | options)
+
+
+@scenario
+def fit_joins_with_the_bits_of_the_simulation():
+    together, alone = fit(network(RANK)), fit(network(), world="simulated", workers=SIZE)
+    assert [worker.examples for worker in together.workers] == [96] * SIZE
+    assert digest(together.model.parameters()) == digest(alone.model.parameters())
+
+
+@scenario
+def one_rank_trains_alone():
+    if RANK == 1:
+        assert len(fit(network(), world="single").workers) == 1
+        with pytest.warns(UserWarning, match="is one of 3, and trains its MLPClassifier alone"):
+            anabranch.MLPClassifier(3, max_iter=1).fit(X, Y)
+
+
+@scenario
+def an_exception_on_one_rank_is_one_on_all():
+    for strategy in ("allreduce", "averaging", "downpour", "project-adam"):
+        calls = iter(range(6))
+
+        def loss(outputs, targets, calls=calls):
+            if RANK == 2 and next(calls, None) is None:
+                raise KeyError("mine")
+            return F.cross_entropy(outputs, targets)
+
+        with pytest.raises(KeyError) if RANK == 2 else pytest.raises(RankFailed, match=r"KeyError: 'mine' \(rank 2\)"):
+            fit(network(), loss=loss, strategy=strategy, epochs=1000)
+
+
+@scenario
+def a_divergence_and_a_full_folder_keep_their_class():
+    with pytest.raises(DivergedError):
+        fit(nn.Sequential(nn.Linear(6, 9), nn.Linear(9, 3)), learning_rate=1e9, strategy="allreduce")
+    with pytest.raises(UsageError, match="is not empty"):
+        fit(network(), out=Path(__file__).parent)
+
+
+@scenario
+def a_folder_must_be_shared():
+    Path(f"disk{RANK}").mkdir()
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("anabranch.training.world._VISIBLE_SECONDS", 0)
+        patch.chdir(f"disk{RANK}")
+        with pytest.raises(UsageError, match="that all machines share"):
+            fit(network(), out="run")
+
+
+@scenario
+def parts_of_one_class_each_are_numbered_and_scaled_as_a_whole():
+    names = np.array(["low", "middle", "high"])[Y]
+    part = X[Y == RANK], names[Y == RANK]
+    with pytest.raises(DataError, match="partitioned=True"):
+        fit(network(), (X[RANK::SIZE], Y[RANK::SIZE]))
+    options = {"partitioned": True, "scale": "standard", "strategy": "allreduce", "epochs": 10}
+    trained = fit("mlp", part, test=(X, names), out="parts", **options)
+    assert [worker.examples for worker in trained.workers] == (10 * Y.bincount()).tolist()
+    assert trained.test_error < 0.1
+    noted = json.loads(Path("parts/data.json").read_text())
+    assert (noted["class_names"], noted["examples"], noted["test_examples"]) == (["high", "low", "middle"], 180, 180)
+    assert noted["scaling"]["scale"] == pytest.approx((1 / X.std(0, correction=0)).tolist(), rel=1e-5)
+    held = fit("mlp", part, patience=3, **options)
+    assert f"+ {sum(round(0.2 * n) for n in Y.bincount().tolist())} examples" in held.read
+    with pytest.raises(UsageError, match="partitioned needs ranks that all work in step"):
+        fit("mlp", part, partitioned=True, strategy="downpour")
+    return digest([*trained.model.parameters(), *held.model.parameters()])
+
+
+@scenario
+def a_stream_of_its_own_is_read_whole():
+    class Part(torch.utils.data.IterableDataset):
+        def __iter__(self):
+            return zip(X[RANK::SIZE], Y[RANK::SIZE], strict=True)
+
+    module, seen = network(), set()
+    module.register_forward_pre_hook(lambda m, x: seen.update(x[0][:, 0].tolist()) if m.training else None)
+    fit(module, Part(), test=(X, Y), steps_per_epoch=6, epochs=1, partitioned=True)
+    assert seen == set(X[RANK::SIZE, 0].tolist())
+    return digest(module.parameters())
+
+
+@scenario
+def estimators_join_with_the_bits_of_the_simulation():
+    x, y = X.numpy(), Y.numpy()
+    for kind, options, learnt in (
+        (anabranch.MLPClassifier, {"max_iter": 3, "early_stopping": True}, "coefs_"),
+        (anabranch.DBNClassifier, {"max_iter": 1, "pretrain_iter": 1}, "coefs_"),
+        (anabranch.BernoulliRBM, {"n_iter": 2}, "components_"),
+    ):
+        both = [kind(4, random_state=1, workers=SIZE, world=world, **options) for world in ("auto", "simulated")]
+        assert len({digest(getattr(one.fit(x, y), learnt)) for one in both}) == 1
+    parts = anabranch.MLPClassifier(4, max_iter=2, partitioned=True).fit(x[y == RANK], y[y == RANK])
+    assert parts.classes_.tolist() == [0, 1, 2]
+    for _ in range(2):
+        parts.partial_fit(x[RANK::SIZE], y[RANK::SIZE])
+    with pytest.raises(ValueError, match="partitioned=True"):
+        anabranch.MLPClassifier(world="auto").fit(x[RANK::SIZE], y[RANK::SIZE])
+    with pytest.raises(ValueError, match="but 1 on rank 0"):
+        anabranch.MLPClassifier(1 + RANK, world="auto").fit(x, y)
+    return digest(parts.coefs_), parts.loss_curve_
+
+
+def train(module, optimizer, steps=slice(None), closure=False):
+    """On the minibatches of `fit`: two epochs of six."""
+    own = sharding.shard(len(X), RANK, SIZE, 0)
+    for rows in [own[at] for epoch in (0, 1) for at in sharding.epoch_batches(len(X), epoch, RANK, SIZE, 0, 10)][steps]:
+
+        def backward(rows=rows):
+            optimizer.zero_grad()
+            F.cross_entropy(module(X[rows]), Y[rows]).backward()
+
+        optimizer.step(backward if closure else backward())
+
+
+STRATEGIES = (
+    anabranch.Allreduce(),
+    anabranch.Allreduce(compress="int8"),
+    anabranch.Averaging(),
+    anabranch.BMUF(),
+    anabranch.DiLoCo(every=5),
+    anabranch.ElasticSync(every=4),
+    anabranch.PostLocal(every=5, local_after=1),
+)
+
+
+@scenario
+def spread_has_the_bits_of_fit_also_when_resumed():
+    for strategy in STRATEGIES:
+        module, file = network(RANK), io.BytesIO()
+        optimizer = torch.optim.SGD(module.parameters(), 0.1)
+        with anabranch.spread(module, optimizer, strategy, steps_per_epoch=6) as replica:
+            train(module, optimizer, slice(7))
+            torch.save(replica.state_dict(), file)
+            train(module, optimizer, slice(7, None))
+        whole = digest(module.parameters())
+        assert whole == digest(fit(network(), test=(X, Y), strategy=strategy).model.parameters()), strategy
+        with anabranch.spread(module, optimizer, strategy, steps_per_epoch=6) as replica:
+            replica.load_state_dict(torch.load(io.BytesIO(file.getvalue())))
+            train(module, optimizer, slice(7, None), closure=True)
+        assert digest(module.parameters()) == whole, strategy
+
+
+@scenario
+def spread_refuses_unequal_steps():
+    optimizer = torch.optim.Adam((module := network()).parameters())
+    with pytest.raises(UsageError, match="ended after 5 steps"), anabranch.spread(module, optimizer, "diloco", every=4):
+        train(module, optimizer, slice(12 if RANK else 5))
+
+
+@scenario
+def torch_spread_silences_ddp():
+    found = set()
+    for wrap in (nn.Sequential, nn.parallel.DistributedDataParallel):
+        wrapped = wrap(module := network())
+        with anabranch.spread(module, optimizer := torch.optim.Adam(module.parameters()), "diloco", every=5):
+            train(wrapped, optimizer)
+        found.add(digest(module.parameters()))
+    assert len(found) == 1
+    assert wrapped.require_backward_grad_sync
+
+
+@scenario
+def torch_names_the_absent_and_the_interface():
+    with pytest.MonkeyPatch.context() as patch:
+        if RANK == 0:
+            patch.setenv("ANABRANCH_JOIN_SECONDS", "0.1")
+            with pytest.raises(UsageError, match="rank 1, 2 did not come"):
+                fit(network())
+            patch.undo()
+        dist.barrier()
+        patch.setenv("GLOO_SOCKET_IFNAME", "nosuch0")
+        with pytest.raises(UsageError, match="cannot connect by nosuch0"):
+            fit(network())
+    dist.barrier()
+    return digest(fit(network(RANK)).model.parameters())
+
+
+if __name__ == "__main__":
+    world, folder = sys.argv[1:]
+    os.chdir(folder)
+    warnings.simplefilter("ignore")
+    if world == "torch":  # as mp.spawn leaves it: a group, and no variables
+        for name in ("ANABRANCH_STORE", "ANABRANCH_REPORT", "RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE"):
+            del os.environ[name]
+        dist.init_process_group("gloo", f"file://{folder}/store", rank=RANK, world_size=SIZE)
+    results = {}
+    for name, function in SCENARIOS.items():
+        if world == "torch" or not name.startswith("torch"):
+            try:
+                results[name] = {"agreed": function()}
+            except BaseException:
+                results[name] = {"failed": traceback.format_exc()}
+            Path(f"{RANK}.json").write_text(json.dumps(results))
+    if world == "torch":
+        dist.destroy_process_group()
