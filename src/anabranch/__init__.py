@@ -14,6 +14,8 @@ if TYPE_CHECKING:
     from anabranch.estimators import CNNClassifier as CNNClassifier
     from anabranch.estimators import DBNClassifier as DBNClassifier
     from anabranch.estimators import MLPClassifier as MLPClassifier
+    from anabranch.estimators import MLPRegressor as MLPRegressor
+    from anabranch.finished.predictor import Predictor as Predictor
     from anabranch.fitting import Epoch as Epoch
     from anabranch.fitting import Fit as Fit
     from anabranch.fitting import Spread as Spread
@@ -51,11 +53,14 @@ _STRATEGIES = (
 )
 _PUBLIC = {
     **dict.fromkeys(("Epoch", "Fit", "Spread", "fit", "mpi", "simulated", "spread", "task"), "anabranch.fitting"),
-    **dict.fromkeys(("BernoulliRBM", "CNNClassifier", "DBNClassifier", "MLPClassifier"), "anabranch.estimators"),
+    **dict.fromkeys(
+        ("BernoulliRBM", "CNNClassifier", "DBNClassifier", "MLPClassifier", "MLPRegressor"), "anabranch.estimators"
+    ),
     **dict.fromkeys(_STRATEGIES, "anabranch.strategies"),
     **dict.fromkeys(("Dataset", "load"), "anabranch.data"),
     **dict.fromkeys(("Batch", "Step"), "anabranch.types"),
     "Communicator": "anabranch.comm",
+    "Predictor": "anabranch.finished.predictor",
     "Rule": "anabranch.optim",
 }
 """Where each public name is found."""

@@ -2,7 +2,8 @@
 
 import difflib
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 from anabranch.wording import quoted, visible
@@ -144,3 +145,15 @@ def unknown_name(kind: str, name: str, known: Iterable[str]) -> UsageError:
     near = difflib.get_close_matches(name, names, n=1, cutoff=0.5)
     hint = f"did you mean '{near[0]}'?" if near else f"choose one of: {', '.join(names)}."
     return UsageError(f"unknown {kind} '{name}': {hint}")
+
+
+@contextmanager
+def speaking_python() -> Iterator[None]:
+    """Have sentences name options as `fit` calls them: batch_size, not --batch-size."""
+    try:
+        yield
+    except Interrupted as error:
+        again = f"{str(error).rstrip('.')}: go on by the same fit with resume=True."
+        raise Interrupted(error.exit_code - 128, again) from error
+    except (UsageError, DataError) as error:
+        raise type(error)(error.in_python()) from error

@@ -1,8 +1,9 @@
 """Numbers, tables of them, and what others have named, as a person reads them."""
 
+import csv
 import os
 import shlex
-from collections.abc import Container, Iterable, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from pathlib import Path
 from textwrap import wrap
 
@@ -33,6 +34,32 @@ def wrapped(text: str, width: int) -> list[str]:
 def counted(number: int, noun: str) -> str:
     """For example '1 worker', '8 workers'."""
     return f"{number} {noun}" if number == 1 else f"{number} {noun}s"
+
+
+def listed(names: Sequence[str], most: int = 12) -> str:
+    """With commas between; beyond the first `most` they are counted."""
+    return ", ".join(names[:most]) + (f" and {len(names) - most} more" if len(names) > most else "")
+
+
+def separated(text: str) -> list[str]:
+    """The names between commas; one that has a comma stands in quotation marks."""
+    return next(csv.reader([text.replace("\n", " ")], skipinitialspace=True))
+
+
+def cell(name: str) -> str:
+    """`name` as `separated`, and any reader of CSV, finds it again."""
+    return '"' + name.replace('"', '""') + '"' if any(sign in name for sign in ',"\r\n') else name
+
+
+def amount(value: float | None) -> str:
+    """To four digits, but with all of a large one: 0.01235, 1,234,567."""
+    return "unknown" if value is None else f"{value:,.0f}" if 1e3 <= abs(value) < 1e12 else f"{value:.4g}"
+
+
+def regression_text(scores: Mapping[str, float | None]) -> str:
+    """For example 'R² 0.812, mean absolute error 31,200'."""
+    r2 = "unknown" if scores["r2"] is None else f"{scores['r2']:.3f}"
+    return f"R² {r2}, mean absolute error {amount(scores['mean_absolute_error'])}"
 
 
 def seconds_text(seconds: float) -> str:

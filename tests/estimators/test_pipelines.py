@@ -59,7 +59,7 @@ def test_failures_of_a_search_can_be_read() -> None:
 
 
 def test_the_package_has_them_and_imports_them_only_when_asked() -> None:
-    names = ["BernoulliRBM", "CNNClassifier", "DBNClassifier", "MLPClassifier"]
+    names = ["BernoulliRBM", "CNNClassifier", "DBNClassifier", "MLPClassifier", "MLPRegressor"]
     assert estimators.__all__ == names
     assert all(getattr(anabranch, name) is getattr(estimators, name) for name in names)
     with pytest.raises(AttributeError, match="module 'anabranch' has no attribute 'BernouliRBM'"):

@@ -9,7 +9,7 @@ import pytest
 from sklearn.base import BaseEstimator
 from sklearn.utils.estimator_checks import parametrize_with_checks
 
-from anabranch import BernoulliRBM, CNNClassifier, DBNClassifier, MLPClassifier
+from anabranch import BernoulliRBM, CNNClassifier, DBNClassifier, MLPClassifier, MLPRegressor
 
 SMALL = [
     CNNClassifier("conv8@3p1-16", image_shape=(1, -1), max_iter=8, batch_size=10, random_state=0),
@@ -18,6 +18,7 @@ SMALL = [
     MLPClassifier(
         (8,), max_iter=40, batch_size=10, random_state=0, early_stopping=True, validation_fraction=0.2, warm_start=True
     ),
+    MLPRegressor((8,), max_iter=8, batch_size=10, dtype="input", random_state=0),
     DBNClassifier((8, 6), pretrain_iter=1, max_iter=10, batch_size=10, random_state=0),
 ]
 
@@ -29,6 +30,10 @@ EXPECTED_FAILURES = {
     "check_methods_sample_order_invariance": RANDOM_UNIT,
     "check_methods_subset_invariance": RANDOM_UNIT,
 }
+WEIGHTS = dict.fromkeys(
+    (f"check_sample_weight_equivalence_on_{kind}_data" for kind in ("dense", "sparse")),
+    "repeated rows make other minibatches than weighted ones; test_regressor.py compares them on whole batches.",
+)
 SKIPPED = {
     "check_array_api_input": "runs only where SCIPY_ARRAY_API is set before scipy is imported; it is for estimators "
     "that compute with any array library, and these compute with torch.",
@@ -40,7 +45,7 @@ SKIPPED = {
 
 
 def expected_failures(estimator: BaseEstimator) -> dict[str, str]:
-    return EXPECTED_FAILURES if isinstance(estimator, BernoulliRBM) else {}
+    return EXPECTED_FAILURES if isinstance(estimator, BernoulliRBM) else WEIGHTS
 
 
 @pytest.mark.filterwarnings("ignore::anabranch.notices.Notice")  # their data are not scaled

@@ -9,37 +9,38 @@ import torch
 import tyro
 from torch import nn
 
-from anabranch.cli.figures import fit_data, fit_lines, judgement_data, judgement_lines
+from anabranch.cli.figures import fit_data, fit_lines, judgement_data, judgement_lines, mistake_lines, score_lines
 from anabranch.cli.finished import alone, check_spared, use_threads
 from anabranch.data import Scale, check_unit_interval
 from anabranch.data.pictures import check_taken
 from anabranch.errors import UsageError
 from anabranch.evaluation.judgement import judge
 from anabranch.evaluation.measures import CHUNK, layer_fits
+from anabranch.evaluation.regression import regress
 from anabranch.finished.learnt import class_names
 from anabranch.finished.predicting import predictions
 from anabranch.finished.selection import Part, Selection, other_part, own_part
 from anabranch.finished.trained import Trained, read_trained
 from anabranch.objectives.base import weight_dtype
 from anabranch.options.config import Config
+from anabranch.records.gallery import locate
 from anabranch.records.progress import make_display, with_progress
 from anabranch.seeding import generator
 from anabranch.system.files import make_folder, write_json, write_text
 from anabranch.training.trial import shape_taken
 from anabranch.types import Batch
-from anabranch.wording import counted
+from anabranch.wording import counted, regression_text
 
 DESCRIPTION = """\
 Measure what a run has learnt. Examples:
 
-  anabranch evaluate runs/digits-dbn-…                     its test part: the error of summary.json, class by class
-  anabranch evaluate runs/digits-dbn-… --part train        what it has learnt from
-  anabranch evaluate runs/mnist-dbn-… --data mine.npz      other data, scaled as the run's own were
-  anabranch evaluate runs/digits-dbn-… --json result.json  the same, as data
-  anabranch evaluate RUN --data new.csv --predictions p.csv  what each example is taken for
+  anabranch evaluate RUN                  on the examples that it held out
+  anabranch evaluate RUN --mistakes 10    with its ten worst mistakes
+  anabranch evaluate RUN --data more.csv  on other data with labels
 
-A classifier is measured by its error, its loss, and the confusion of its classes. Where there is none (no labels, or
---finetune-epochs 0), each layer is, by the error of its reconstructions and, as an RBM, by its pseudo-likelihood.
+A classifier gets its confusions, precision, recall, F1 and AUC; a regression R² and its mean absolute error. RBMs \
+without either get the error of their reconstructions and their pseudo-likelihood. For data without labels there is \
+anabranch predict.
 """
 
 _STREAM = int.from_bytes(b"evalu")
@@ -63,6 +64,8 @@ class Arguments:
     """Scale other data by themselves; unless given, as the run's data were scaled."""
     predictions: Annotated[str | None, tyro.conf.arg(metavar="FILE.csv")] = None
     """Write there what the classifier takes each example for; the data need no labels then."""
+    mistakes: Annotated[int, tyro.conf.arg(metavar="N")] = 3
+    """How many of the worst mistakes to show, up to 20, each with its file, or its line and cells."""
     json: Annotated[str | None, tyro.conf.arg(metavar="FILE.json")] = None
     """Write the figures there, too; a file that exists is replaced, but for those of the run itself."""
 
@@ -91,14 +94,14 @@ def main(arguments: Sequence[str]) -> int:
         _predict(trained, selection, Path(options.predictions), say)
         if not selection.classes:
             return 0
-    lines, figures = _measured(trained, selection, say)
-    for line in lines:
-        say(line)
+    lines, figures = _measured(trained, selection, options, say)
     if options.json is not None:
         path = Path(options.json)
         make_folder(path.parent)
         write_json(path, {"run": options.run, "model": trained.config.model.model, "data": selection.name} | figures)
         say(f"written to {path}")
+    for line in lines:
+        say(line)
     return 0
 
 
@@ -117,14 +120,28 @@ def _check_written(options: Arguments, trained: Trained) -> None:
         raise UsageError(f"--json and --predictions both name {options.json}: give each a file of its own.")
 
 
-def _measured(trained: Trained, selection: Selection, say: Callable[[str], None]) -> tuple[list[str], dict[str, Any]]:
+def _measured(
+    trained: Trained, selection: Selection, options: Arguments, say: Callable[[str], None]
+) -> tuple[list[str], dict[str, Any]]:
     """Of the classifier, if there is one and there are labels, else of the RBMs: lines for people, and data."""
     config, batches = trained.config, _batches(trained, selection, say)
+    noted = trained.folder.noted_data()
+    known = noted.preparation if noted else None
+
+    def worst(mistakes: list[dict[str, Any]], names: Sequence[str] = ()) -> list[str]:
+        locate(mistakes, selection.examples, known and replace(known, scaling=selection.scaling or known.scaling))
+        return mistake_lines(mistakes[: max(0, options.mistakes)], names)
+
+    if trained.network is not None and known and known.targets:
+        figures = regress(trained.network, batches, known.targets).as_json()
+        del figures["pairs"]
+        return [*worst(figures["mistakes"]), regression_text(figures["regression"])], figures
     if trained.network is not None and selection.classes:
         _check_classes(trained.network, selection, config)
         found = judge(trained.network, batches, config.model.outputs)
-        names = class_names(trained.folder.noted_data(), selection.class_names, len(found.counts))
-        return judgement_lines(found, names), judgement_data(found, names)
+        names = class_names(noted, selection.class_names, len(found.counts))
+        figures, (error, *table) = judgement_data(found, names), judgement_lines(found, names)
+        return [*table, *score_lines(found, names), *worst(figures["mistakes"], names), error], figures
     if trained.dbn is None:
         raise UsageError(
             f"{selection.name}: there are no labels, by which a classifier is judged; name data with labels, or have "
@@ -146,6 +163,8 @@ def _predict(trained: Trained, selection: Selection, path: Path, say: Callable[[
     """
     if trained.network is None:
         raise UsageError(f"{trained.folder.path} has no classifier, only RBMs: leave --predictions out.")
+    if trained.config.model.outputs == "linear":
+        raise UsageError("--predictions is for classes: a regression's are written by  anabranch predict RUN DATA")
     outputs = _check_classes(trained.network, selection, trained.config)
     names = class_names(trained.folder.noted_data(), selection.class_names, outputs)
     batches = _batches(trained, selection, say)

@@ -1,20 +1,24 @@
 """`anabranch export`: a trained model for plain PyTorch, or as ONNX."""
 
+import json
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Annotated, Literal
 
 import tyro
 
 from anabranch.cli.finished import alone, checked_out
-from anabranch.data import Scale
-from anabranch.finished.export import INSTALL, onnx_bytes, plain_network
+from anabranch.data import Preparation, Scale
+from anabranch.errors import UsageError
+from anabranch.finished.export import INSTALL, METADATA, onnx_bytes, plain_network
+from anabranch.finished.learnt import learnt
 from anabranch.finished.recipe import recipe
 from anabranch.finished.trained import Trained, read_trained
 from anabranch.records.progress import make_display
 from anabranch.system.files import make_folder, write_bytes
 from anabranch.system.tensorfile import tensor_bytes
+from anabranch.wording import listed
 
 DESCRIPTION = f"""\
 Write a trained model in a form that needs no Anabranch. Examples:
@@ -23,7 +27,7 @@ Write a trained model in a form that needs no Anabranch. Examples:
   anabranch export runs/mnist-dbn-… --format onnx          for ONNX Runtime and others ({INSTALL})
 
 A classifier becomes a network from inputs to logits; RBMs without one become an encoder, from inputs to the activities
-of the top hidden layer. The inputs want the scaling that the run's data had.
+of the top hidden layer.
 """
 
 Format = Literal["safetensors", "onnx"]
@@ -44,6 +48,9 @@ class Arguments:
     """The run's folder."""
     format: Annotated[Format, tyro.conf.arg(metavar="safetensors|onnx")] = "safetensors"
     """Of the file."""
+    inputs: Annotated[Literal["raw", "scaled"] | None, tyro.conf.arg(metavar="raw|scaled")] = None
+    """What an ONNX model takes. raw: your own numbers, which it encodes and scales. That is the default of runs with
+    --target, words, gaps or a regression; all others take scaled inputs, as a state dict does."""
     out: Annotated[str | None, tyro.conf.arg(metavar="FILE")] = None
     """The file; exported.safetensors or exported.onnx in the run's folder unless given. One that exists is replaced."""
 
@@ -60,14 +67,20 @@ def main(arguments: Sequence[str]) -> int:
     path = checked_out(options.out, trained, f"exported.{options.format}")
     say = make_display().say
     network = plain_network(trained)
+    noted = trained.folder.noted_data()
+    known = noted.preparation if noted else None
+    usual = options.format == "onnx" and known and (known.encoding or known.targets or trained.config.data.target)
+    raw = learnt(trained.config, noted) if options.inputs == "raw" or (usual and not options.inputs) else None
+    if raw and options.format != "onnx":
+        raise UsageError("--inputs raw is for --format onnx: add that.")
     if options.format == "onnx":
         say("translating to ONNX: some seconds …")
-        content = onnx_bytes(trained, network)
+        content = onnx_bytes(trained, network, replace(raw, targets=None) if raw and trained.network is None else raw)
     else:
-        content = tensor_bytes(network.state_dict())
+        content = tensor_bytes(network.state_dict(), {METADATA: json.dumps(known.as_json())} if known else None)
     make_folder(path.parent)
     write_bytes(path, content)
-    for line in _sentences(trained, path, options.format):
+    for line in _sentences(trained, path, options.format, raw):
         say(line)
     if options.format == "safetensors":
         for line in ("plain torch loads it so:", "", *recipe(trained, network, path).split("\n")):
@@ -75,10 +88,19 @@ def main(arguments: Sequence[str]) -> int:
     return 0
 
 
-def _sentences(trained: Trained, path: Path, form: Format) -> list[str]:
-    inputs = f"x [batch, {trained.inputs or 'inputs'}]"
+def _sentences(trained: Trained, path: Path, form: Format, raw: Preparation | None) -> list[str]:
+    inputs = f"x [batch, {(raw and len(raw.encoding)) or trained.inputs or 'inputs'}]"
     outputs = "logits [batch, classes]" if trained.network is not None else "activities of the top layer [batch, units]"
     noted = trained.folder.noted_data()
     read = noted.preparation if noted else None
     values = f"{read.scaling.says}; data.json has scale and shift" if read else SCALES[trained.config.data.scale]
+    if trained.outputs == "predictions":
+        outputs = "predictions [batch, outputs]" + ("" if raw else ", scaled as data.json has the targets")
+    if raw:
+        values = f"your own numbers{': ' if raw.columns else ''}{listed(raw.columns)}"
+        values += "; NaN for a gap; for a word, its place in data.json's categories, from 0" if raw.encoding else ""
+    elif form == "onnx":
+        values += "; --inputs raw puts that into the model"
+    elif read and read.encoding:
+        values += ", and the encoding of words and gaps before them"
     return [f"{trained.config.model.model} as {form} in {path}", f"  from {inputs} to {outputs}", f"  x: {values}"]

@@ -2,13 +2,14 @@
 
 from collections.abc import Sequence
 from dataclasses import asdict
+from textwrap import wrap
 from typing import Any
 
 from anabranch.evaluation.judgement import Judgement
 from anabranch.evaluation.measures import LayerFit
 from anabranch.models import DBN
 from anabranch.training.pretrain import layer_name
-from anabranch.wording import visible
+from anabranch.wording import amount, visible
 
 COLUMNS = 80
 _LONGEST, _LONGEST_HEAD = 20, 7  # letters of a class's name, before its row and above its column
@@ -25,6 +26,9 @@ def judgement_data(found: Judgement, names: Sequence[str]) -> dict[str, Any]:
         "class_errors": found.class_errors,
         "confusion": found.confusion.tolist(),
         "class_names": list(names),
+        **found.scores,
+        "auc": found.auc,
+        "mistakes": found.as_json()["mistakes"],
     }
 
 
@@ -50,6 +54,27 @@ def judgement_lines(found: Judgement, names: Sequence[str]) -> list[str]:
     return [head, f"{'':{len(title)}}   taken for", f"{title}  {tops}"] + [
         f"{row}  {counts}" for row, counts in zip(rows, cells, strict=True)
     ]
+
+
+def score_lines(found: Judgement, names: Sequence[str]) -> list[str]:
+    """Precision, recall and F1 of each class, and the area under the ROC curve."""
+    columns = [["-" if value is None else f"{value:.3f}" for value in scores] for scores in found.scores.values()]
+    short = [_cut(visible(name), _LONGEST) for name in names]
+    rows, first = [("class", "precision", "recall", "F1"), *zip(short, *columns, strict=True)], max(6, *map(len, short))
+    lines = [f"{name:>{first}}" + "".join(f"{text:>10}" for text in texts) for name, *texts in rows]
+    return ["", *lines, *([] if found.auc is None else [f"AUC {found.auc:.3f}"])]
+
+
+def mistake_lines(mistakes: Sequence[dict[str, Any]], names: Sequence[str]) -> list[str]:
+    """Where each is, what it is and was taken for, and its cells; a regression has no `names` of classes."""
+    lines = []
+    for one in mistakes:
+        place = next(f"{kind} {one[kind]}" for kind in ("file", "line", "index", "row") if kind in one)
+        own, taken = (names[one[key]] if names else amount(one[key]) for key in ("label", "predicted"))
+        sure = f" with {100 * one['probability']:.1f} %" if names else ""
+        cells = visible(", ".join(f"{name}={text}" for name, text in one.get("cells", {}).items()))
+        lines += [f"  {place} is {own}, predicted {taken}{sure}", *(f"    {part}" for part in wrap(cells, COLUMNS - 4))]
+    return ["", "the worst mistakes:", *lines, ""] if lines else []
 
 
 def _heads(names: Sequence[str]) -> list[str]:

@@ -30,6 +30,7 @@ COMMANDS = (
     "compare",
     "reproduce",
     "report",
+    "predict",
     "evaluate",
     "sample",
     "export",
@@ -37,6 +38,7 @@ COMMANDS = (
     "doctor",
 )
 KEEPING_NOTHING = (
+    "predict",
     "evaluate",
     "sample",
     "export",
@@ -57,6 +59,7 @@ Distributed neural-network training: the algorithms of the literature, simulated
   anabranch reproduce    a paper's tables and figures, with ours beside them
   anabranch report       a page with charts about what is in a folder, or about several runs
 
+  anabranch predict      classes or numbers for new data
   anabranch evaluate     a trained model's error, class by class, on its test part or on other data
   anabranch sample       pictures that a trained deep belief network dreams up, of one class if you like
   anabranch export       a trained model for plain PyTorch, or as ONNX

@@ -3,6 +3,7 @@
 import argparse
 import dataclasses
 from collections.abc import Sequence
+from itertools import pairwise
 from pathlib import Path
 from typing import Annotated, TypeVar
 
@@ -74,6 +75,7 @@ def parse(arguments: Sequence[str], command: str, description: str, kind: type[A
     Raises:
         UsageError: a preset, a file, or an option in it is wrong, or there is no run to resume.
     """
+    arguments = _gathered(arguments, "--ignore")
     start = _starting_point(arguments, usual or Config())
     default = kind(**{f.name: getattr(start, f.name) for f in dataclasses.fields(start)})
     # Under mpirun every rank reads the same options: the first alone says what is wrong with them.
@@ -83,17 +85,25 @@ def parse(arguments: Sequence[str], command: str, description: str, kind: type[A
     )
 
 
+def _gathered(arguments: Sequence[str], option: str) -> list[str]:
+    """With all values of an option that is repeated in a last one, which wins."""
+    values = [value for word, value in pairwise(arguments) if word == option]
+    values += [word.partition("=")[2] for word in arguments if word.startswith(f"{option}=")]
+    return [*arguments, *([f"{option}={','.join(values)}"] if len(values) > 1 else [])]
+
+
 def _starting_point(arguments: Sequence[str], usual: Config) -> Config:
     """What suits the model, and what --resume, --preset and --config say: the defaults of the other options."""
     first = argparse.ArgumentParser(add_help=False, allow_abbrev=False, exit_on_error=False)
-    for name in ("--resume", "--preset", "--config", "--model"):
+    for name in ("--resume", "--preset", "--config", "--model", "--target"):
         first.add_argument(name)
     try:
         known, _ = first.parse_known_args(list(arguments))
     except argparse.ArgumentError:
         return usual  # an option without its value: the full parser says so
+    usual = usual.changed(model="mlp") if known.target else usual
     model = known.model or _said(known, usual).model.model
-    return _said(known, with_usual(usual, model))
+    return _said(known, with_usual(usual, model, known.target))
 
 
 def _said(known: argparse.Namespace, config: Config) -> Config:
@@ -103,7 +113,7 @@ def _said(known: argparse.Namespace, config: Config) -> Config:
     if known.preset is not None:
         preset(known.preset)  # refuses an unknown name
         config = updated(config, PRESETS[known.preset], f"preset {known.preset}")
-    return config if known.config is None else read_toml(Path(known.config), config)
+    return config if known.config is None else read_toml(Path(known.config), config, with_out=False)
 
 
 def as_config(arguments: Arguments) -> Config:

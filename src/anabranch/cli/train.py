@@ -19,9 +19,11 @@ from anabranch.options.config import Config
 from anabranch.records.checkpoint import numbered
 from anabranch.records.folder import RunFolder, claimed_path, resumed_config, saved_config
 from anabranch.records.progress import Display, Standby, make_display
-from anabranch.records.summary import sentences
+from anabranch.records.summary import answer, sentences
 from anabranch.records.whereabouts import check_there
+from anabranch.report.wanted import wanted
 from anabranch.simulate.automatic import agreed, decisions
+from anabranch.strategies.catalogue import find
 from anabranch.system.launch import run_local, run_mpirun
 from anabranch.system.reports import Report, tell_folder
 from anabranch.system.signals import how_to_stop
@@ -45,20 +47,35 @@ from anabranch.training.run import ResolvedRun, living
 from anabranch.training.world import own_cores, with_world
 from anabranch.wording import quoted
 
-DESCRIPTION = """\
-Train a model and evaluate it. Examples:
+DESCRIPTION = "Train a model and evaluate it. These are all options."
+SHORT_HELP = """\
+Train a model and evaluate it. The options that most people need:
 
-  anabranch train                                              8x8 digits, a small DBN
-  anabranch train --data mnist --preset degrazia               the paper's experiment
-  anabranch train --workers 8 --strategy averaging --every 16  eight simulated workers
-  anabranch train --workers 2 --world mpi                      two processes (starts mpirun itself)
-  mpirun -n 4 anabranch train --strategy allreduce             joins the ranks that mpirun or srun started
-  torchrun --nproc-per-node 4 -m anabranch train               joins the processes that torchrun started
-  anabranch train --data mnist --model cnn --device cuda       on a GPU
-  anabranch train --model mlp:64-4000-10 --strategy allreduce --workers 4 --batch-size 50 --split auto
-                                                               four processes, employed as is cheapest
-  anabranch train --resume runs/digits-dbn-…                   go on with a run that was stopped or killed
-  anabranch train --workers 4 --world mpi --max-restarts 3     go on by itself when a process has died
+  --data NAME|PATH       digits, mnist, a table (.csv), or a folder of pictures
+  --target COLUMN        what to predict: classes or numbers
+  --ignore COLUMNS       what not to learn from, with commas between
+  --model NAME           mlp, cnn or dbn; with sizes, mlp:784-500-10
+  --epochs N             passes over the data (20)
+  --learning-rate RATE   or --lr; chosen for you unless given
+  --batch-size N         likewise
+  --max-seconds S        a time limit, for a first try; or --sample 0.1
+  --workers N            simulated, unless --world mpi or torch
+  --strategy NAME        how workers learn together: averaging, allreduce, …
+  --out DIR              the run's folder (runs/DATA-MODEL-DATE)
+  --resume DIR           go on with a run that was stopped or killed
+
+Examples:
+
+  anabranch train
+  anabranch train --data houses.csv --target price --out runs/houses
+  anabranch train --data mnist --model cnn --device cuda
+  anabranch train --workers 8 --strategy averaging --every 16
+  anabranch train --workers 4 --world mpi --max-restarts 3
+  mpirun -n 4 anabranch train --strategy allreduce
+  torchrun --nproc-per-node 4 -m anabranch train
+
+Then:  anabranch evaluate RUN,  anabranch predict RUN new.csv
+All options follow with --help; -h ends here.
 """
 
 
@@ -68,11 +85,17 @@ def main(arguments: Sequence[str]) -> int:
     Raises:
         AnabranchError: every foreseen failure.
     """
+    if {"-h", "--help"} & set(arguments) and own_rank() == 0:
+        print(SHORT_HELP, flush=True)
+    if "-h" in arguments:
+        return 0
     options = parse(arguments, "anabranch train", DESCRIPTION, TrainArguments)
     if folder_to_resume := _to_resume(options):
         arguments = [*(word for word in arguments if word != "--overwrite"), f"--resume={folder_to_resume}"]
         options = parse(arguments, "anabranch train", DESCRIPTION, TrainArguments)
     config = as_config(options)
+    if config["sample"] is not None and not any("sample" in find(name).takes for name in config.strategy_names):
+        config = config.changed(sample=None, subsample=config["sample"])
     undecided = is_open(config)
     if options.cluster is not None and not undecided:
         raise UsageError(
@@ -154,9 +177,10 @@ def _run(config: Config, *, resume: bool, overwrite: bool, undecided: bool) -> i
     )
     if resume and (finished := folder.finished_summary()):
         return _report(folder, finished, display) if leads else 0
+    charted = wanted() and comm is None and run.model.layered and run.span == 1  # ranks would wait for the test
     try:
         with saying_how_to_go_on(folder):
-            summary = drive(run, folder, display, comm)
+            summary = drive(run, folder, display, comm, watched=charted)
     except Interrupted as error:
         if comm:
             error.agreed = not comm.failed()  # with dead ranks nobody can end by itself: MPI would wait for them
@@ -237,4 +261,6 @@ def _report(folder: RunFolder, summary: dict[str, Any], display: Display) -> int
     for line in sentences(summary, folder):
         display.say(line)
     write_page(folder.path, display.say)
+    if last := answer(summary):
+        display.say(last)
     return 0

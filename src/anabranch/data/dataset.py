@@ -6,8 +6,10 @@ from anabranch.data.checks import check_part
 from anabranch.data.examples import Examples
 from anabranch.data.labels import numbers
 from anabranch.data.preparation import Preparation
+from anabranch.data.scaling import Scaling
 from anabranch.data.sketch import Sketch
 from anabranch.errors import DataError, UsageError
+from anabranch.wording import counted
 
 
 @dataclass(frozen=True)
@@ -53,6 +55,21 @@ class Dataset:
         """How many are trained on, by all ranks."""
         return sum(self.partitions.sizes) if self.partitions else len(self.train)
 
+    @property
+    def targets(self) -> Scaling | None:
+        """The scaling of the labels, where these are the numbers of a regression of ours."""
+        return self.preparation.targets if self.preparation else None
+
+    @property
+    def outputs(self) -> int:
+        """Of a network of ours: one for each class, or for each number to predict."""
+        return len(self.targets.scale) if self.targets else self.classes
+
+    @property
+    def predicted(self) -> str:
+        """The same in words."""
+        return f"{counted(self.outputs, 'number')} to predict" if self.targets else f"{self.classes} classes"
+
     def in_shape(self, shape: tuple[int, ...] | None) -> "Dataset":
         """The same data, whose batches have examples of this shape; rows for None."""
         watched = None if self.validation is None else replace(self.validation, shape=shape)
@@ -64,6 +81,8 @@ class Dataset:
 
         Labels that begin with 1 are then the numbers of its outputs, of which the first one stands for nothing.
         """
+        if not self.classes:
+            return self
         if outputs != self.classes + 1 or self.preparation is None or self.class_names != numbers(1, self.classes):
             return self
         preparation = replace(self.preparation, class_names=numbers(0, outputs))

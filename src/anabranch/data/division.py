@@ -2,12 +2,14 @@
 
 from collections.abc import Callable
 from dataclasses import dataclass, replace
+from functools import partial
 
 import torch
 from torch import Tensor
 
 from anabranch.data.checks import check_part
 from anabranch.data.dataset import Dataset
+from anabranch.data.encoding import Encoding, described, encoded, fit_encoding
 from anabranch.data.examples import Examples
 from anabranch.data.labels import check_classes, check_number, named, numbers
 from anabranch.data.lazy.asked import Asked
@@ -18,11 +20,13 @@ from anabranch.data.ranges import Kind
 from anabranch.data.scaling import Scale, Scaling, fit
 from anabranch.data.tensors import ImageShape
 from anabranch.errors import DataError, UsageError, flag
+from anabranch.notices import notice
 from anabranch.seeding import generator
 from anabranch.wording import counted
 
 _SPLIT_STREAM = int.from_bytes(b"split")
 _VALIDATION_STREAM = int.from_bytes(b"valid")
+_SAMPLE_STREAM = int.from_bytes(b"sample")
 _COPIED_BYTES = 64 << 20  # parts of more share their memory
 
 
@@ -43,6 +47,8 @@ class Division:
         shape: as of `Parts`.
         columns: as of `Parts`.
         label_column: as of `Parts`.
+        encoding: that was applied.
+        targets: the scaling that the labels of a regression have got.
     """
 
     name: str
@@ -57,6 +63,22 @@ class Division:
     shape: tuple[int, ...] | None = None
     columns: tuple[str, ...] = ()
     label_column: str = ""
+    encoding: Encoding = ()
+    targets: Scaling | None = None
+
+    def each(self, change: Callable[[Examples], Examples]) -> "Division":
+        """With this `change` to all parts."""
+        test, validation = (part and change(part) for part in (self.test, self.validation))
+        return replace(self, train=change(self.train), test=test, validation=validation)
+
+    def with_targets(self, scaling: Scaling) -> "Division":
+        """With the labels in this `scaling`, whichever they had before."""
+
+        def scaled(part: Examples) -> Examples:
+            assert part.labels is not None
+            return replace(part, labels=scaling.done(self.targets.undone(part.labels) if self.targets else part.labels))
+
+        return replace(self.each(scaled), targets=scaling)
 
 
 Pool = Callable[[Division, Scale], tuple[Division, Scaling]]
@@ -74,6 +96,7 @@ def assemble(
     validation_fraction: float = 0.0,
     regression: bool = False,
     dtype: torch.dtype = torch.float32,
+    subsample: float = 1.0,
     pool: Pool | None = None,
 ) -> Dataset:
     """The data set that these parts make; see `load` for the options.
@@ -83,7 +106,13 @@ def assemble(
         UsageError: an option is wrong.
     """
     found = divide(
-        name, parts, seed=seed, test_fraction=test_fraction, classes=classes, validation_fraction=validation_fraction
+        name,
+        parts,
+        seed=seed,
+        test_fraction=test_fraction,
+        classes=classes,
+        validation_fraction=validation_fraction,
+        subsample=subsample,
     )
     if classes is None and not regression:
         check_number(found.classes, len(parts.train) + len(parts.test or ()), found.classes - 1, name)
@@ -92,7 +121,7 @@ def assemble(
     assert held_out is not None  # for the type checker: a test fraction was given
     train, test = scaling.apply(found.train, dtype), scaling.apply(held_out, dtype)
     line = _line(found, held_out, scaling)
-    called = found.columns, found.kind, found.label_column
+    called = found.columns, found.kind, found.label_column, found.encoding, found.targets
     preparation = Preparation(scaling, found.class_names, line, found.notes, *called)
     return Dataset(name, train, test, found.classes, found.image_shape, preparation, found.shape)
 
@@ -102,6 +131,9 @@ def _line(found: Division, held_out: Examples, scaling: Scaling) -> str:
     pixels = found.image_shape or found.shape
     size = f"{' x '.join(map(str, pixels))} pixels" if pixels else counted(found.train.width, "feature")
     targets = "no labels" if found.train.labels is None else "numbers as targets"
+    if found.targets and found.targets.span:
+        name = f"'{found.label_column}'" if found.label_column else "numbers"
+        targets = f"a regression on {name}, {found.targets.span[0]:.6g} to {found.targets.span[1]:.6g}"
     return (
         f"{len(found.train):,} + {len(held_out):,} examples of {size}, {scaling.says}; "
         f"{named(found.class_names) if found.class_names else targets}"
@@ -116,24 +148,34 @@ def divide(
     test_fraction: float | None,
     classes: int | None = None,
     validation_fraction: float = 0.0,
+    subsample: float = 1.0,
+    known: Preparation | None = None,
 ) -> Division:
     """These parts, checked; where they have no test part, `test_fraction` of them is held out, or none for None.
+
+    Words, gaps and targets are treated as a run has them `known`, or else as suits the training part.
 
     Raises:
         DataError, UsageError: as `assemble`.
     """
     count = _classes(parts, classes, name)
-    check_part(parts.train, count, name if parts.test is None else f"the training part of {name}")
+    filled = parts.train if parts.words is None else replace(parts.train, features=parts.train.features.nan_to_num())
+    check_part(filled, count, name if parts.test is None else f"the training part of {name}")
     train, test, validation = parts.train, parts.test, None
     if test is not None:
-        check_part(test, count, f"the test part of {name}")
+        check_part(
+            test if parts.words is None else replace(test, features=test.features.nan_to_num()),
+            count,
+            f"the test part of {name}",
+        )
         _check_both(train, test, name)
     elif test_fraction is not None:
         train, test = split(train, seed, test_fraction)
+    train = _subsampled(train, subsample, seed)
     if validation_fraction:
         train, validation = split(train, seed, validation_fraction, _VALIDATION_STREAM)
     names = parts.class_names or numbers(0, count)
-    return Division(
+    found = Division(
         name,
         train,
         test,
@@ -147,6 +189,27 @@ def divide(
         parts.columns,
         parts.label_column,
     )
+    if parts.words is not None and (known is None or len(known.encoding) == train.width):
+        encoding = known.encoding if known else fit_encoding(train, parts.words, parts.columns)
+        for sentence in (notes := [] if known else described(encoding)):
+            notice(sentence)
+        found = found.each(partial(encoded, words=parts.words, encoding=encoding))
+        found = replace(found, encoding=encoding, notes=(*found.notes, *notes))
+    if parts.regressed and train.labels is not None:
+        found = found.with_targets((known and known.targets) or fit("standard", Examples(train.labels)))
+    return found
+
+
+def _subsampled(train: Examples, fraction: float, seed: int) -> Examples:
+    if not 0 < fraction <= 1:
+        raise UsageError(f"{flag('subsample')} is {fraction}: give a part of the examples, such as 0.1.")
+    if fraction == 1:
+        return train
+    if isinstance(train, Asked) and not train.divisible:
+        raise UsageError(f"{flag('subsample')} does not go with a stream, or a sampler of your own: leave it out.")
+    some = split(train, seed, fraction, _SAMPLE_STREAM)[1]
+    notice(f"{len(some):,} of the {len(train):,} training examples are used.")
+    return some
 
 
 def watched(dataset: Dataset, fraction: float, seed: int) -> Dataset:
@@ -192,7 +255,8 @@ def _select(examples: Examples, rows: Tensor) -> Examples:
     labels = None if examples.labels is None else examples.labels[rows]
     origin = examples.origin and examples.origin.select(rows)
     stored = rows if examples.rows is None else examples.rows[rows]
-    return replace(examples, labels=labels, rows=stored, origin=origin)
+    weights = None if examples.weights is None else examples.weights[rows]
+    return replace(examples, labels=labels, rows=stored, origin=origin, weights=weights)
 
 
 def _classes(parts: Parts, classes: int | None, name: str) -> int:

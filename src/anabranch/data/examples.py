@@ -41,6 +41,7 @@ class Examples:
     shape: tuple[int, ...] | None = None  # of one example in a batch, such as (channels, height, width); None: a row
     uncounted: bool = False  # the labels are targets, though they may be integers: masks, or -100 for none
     origin: Origin | None = None  # where they are stored; None: in the order of an array
+    weights: Tensor | None = None  # [n] float64, in the loss
 
     def __len__(self) -> int:
         return int((self.features if self.rows is None else self.rows).shape[0])
@@ -88,8 +89,11 @@ class Examples:
         rows = self._rows(index)
         labels = None if self.labels is None else self.labels.index_select(0, index)
         origin = self.origin and self.origin.select(index)
+        weights = None if self.weights is None else self.weights[index]
         features = self.features.index_select(0, rows)
-        copied = replace(self, features=features, labels=labels, mapped=False, rows=None, origin=origin)
+        copied = replace(
+            self, features=features, labels=labels, mapped=False, rows=None, origin=origin, weights=weights
+        )
         if self.mapped:
             for start, batch in zip(range(0, len(rows), CHUNK_ROWS), copied.chunks(), strict=True):
                 check_finite(batch.x.flatten(1), rows[start : start + CHUNK_ROWS], "the mapped data")

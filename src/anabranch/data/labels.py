@@ -68,7 +68,8 @@ def number(
     if len(distinct) > SURE_CLASSES and 2 * len(distinct) > len(every):
         raise DataError(
             f"{name} has {len(every):,} examples with {len(distinct):,} different labels: these are no classes; say "
-            f"which column or array has the labels by {flag('labels')}; for a regression, give anabranch.fit a loss."
+            f"which column or array has the labels by {flag('labels')}; for a regression, use "
+            f"{flag('problem', 'regression')}."
         )
     return Numbered(tuple(torch.from_numpy(np.searchsorted(distinct, x)) for x in found), tuple(map(str, distinct)))
 
@@ -83,7 +84,7 @@ def check_number(classes: int, examples: int, high: int, name: str) -> None:
         raise DataError(
             f"{name} has labels up to {high:,}, but only {examples:,} examples: number the classes from 0, "
             f"or say how many there are: {flag('classes')}, or anabranch.data.load(…, classes=…); for a regression, "
-            "give anabranch.fit a loss."
+            f"use {flag('problem', 'regression')}."
         )
 
 

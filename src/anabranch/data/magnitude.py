@@ -104,7 +104,8 @@ def tell_regression(dataset: Dataset) -> bool:
         return False
     notice(
         f"{rows:,} rows of {dataset.name} whose labels are {different:,} different whole numbers are a regression, and "
-        "here each number becomes a class of its own: to foretell numbers, give anabranch.fit a loss; if another "
+        "here each number becomes a class of its own: to foretell numbers, give the option problem as regression; if "
+        "another "
         "column or array has the classes, name it with the option labels."
     )
     return True

@@ -6,12 +6,14 @@ from dataclasses import dataclass, replace
 import numpy as np
 import torch
 
+from anabranch.data.encoding import Words
 from anabranch.data.examples import FLOAT32_LIMIT_BYTES, Examples
 from anabranch.data.formats.content import Content
 from anabranch.data.labels import known, number, plain
 from anabranch.data.lazy.asked import Unread
 from anabranch.data.ranges import Kind, Ranges, kind_of, ranges
 from anabranch.data.scaling import BRIGHT
+from anabranch.data.targets import Problem, is_regression, weight_tensor
 from anabranch.data.tensors import (
     Array,
     ImageShape,
@@ -39,6 +41,8 @@ class Parts:
         columns: as of `Content`.
         label_column: as of `Content`.
         narrowed: whether whole numbers were stored in a wider type than bytes.
+        words: as of `Content`.
+        regressed: whether the labels are amounts [n, outputs], which are to be scaled.
     """
 
     train: Examples
@@ -51,6 +55,8 @@ class Parts:
     columns: tuple[str, ...] = ()
     label_column: str = ""
     narrowed: bool = False
+    words: Words | None = None
+    regressed: bool = False
 
 
 def from_arrays(
@@ -109,6 +115,7 @@ def from_content(
     given: bool = False,
     own_numbers: bool = False,
     former: bool = False,
+    problem: Problem | None = "classification",
 ) -> Parts:
     """Parts from what a reader found, with labels of any kind.
 
@@ -121,12 +128,16 @@ def from_content(
         given: whether features are to be scaled as those that a program gives.
         own_numbers: as of `labels.number`.
         former: whether columns' names say nothing about pictures, as by earlier rules.
+        problem: as of `is_regression`, where no loss makes it a `regression`.
 
     Raises:
         DataError: as `from_arrays`; or there is a label that is none of `names`.
     """
-    if regression:
+    regressed = not regression and is_regression(content.y, problem, what)
+    if regression or regressed:
         y, y_test = (None if one is None else _upright(one, of) for one, of in _pairs(content))
+        if regressed:
+            y, y_test = (None if one is None else one.reshape(len(one), -1).astype(np.float64) for one in (y, y_test))
         bare = from_arrays(content.x, y, content.x_test, y_test, what, mapped=content.mapped, regression=True)
         train, test, class_names = bare.train, bare.test, tuple[str, ...]()
     else:
@@ -142,17 +153,31 @@ def from_content(
         train = replace(bare.train, labels=numbers.get(""))
         test = bare.test and replace(bare.test, labels=numbers.get("test "))
         class_names = found.names
-    train = replace(train, origin=content.origin)
+    weights = None if content.weights is None else weight_tensor(content.weights, len(train))
+    train = replace(train, origin=content.origin, weights=weights)
     test = test and replace(test, origin=content.origin_test)
     kind = (
-        "given"
+        "table"
+        if content.words is not None
+        else "given"
         if given
         else kind_of(train, pictures=content.images or content.x.ndim > 2, names=() if former else content.columns)
     )
     parts = (train, test) if given else alike(train, test, kind, what)
     narrowed = parts[0].features.dtype == torch.uint8 != train.features.dtype
     called = content.columns, content.label_column
-    return Parts(*parts, bare.image_shape, class_names, kind, content.notes, bare.shape, *called, narrowed)
+    return Parts(
+        *parts,
+        bare.image_shape,
+        class_names,
+        kind,
+        content.notes,
+        bare.shape,
+        *called,
+        narrowed,
+        content.words,
+        regressed,
+    )
 
 
 def as_stored(parts: Parts) -> Parts:

@@ -1,22 +1,23 @@
 """What was done to stored examples before a network saw them, and how a run keeps that: `data.json`.
 
-What a run keeps of its data, `data.json`: how to know them again, and how they were read.
-
 Format 1 (release 0.1.0) is a sketch alone. Format 2 adds the preparation, so that later data are scaled and their
-classes numbered without the first.
+classes numbered without the first. Format 3 adds an encoding of words and gaps, or a scaling of targets; a run that has
+neither writes format 2, which older releases read.
 """
 
 import json
 from dataclasses import asdict, dataclass
 from typing import Any
 
-import torch
+from torch import Tensor
 
+from anabranch.data.encoding import Column, Encoding
 from anabranch.data.ranges import Kind
 from anabranch.data.scaling import Scaling
 from anabranch.data.sketch import Sketch
+from anabranch.wording import amount
 
-FORMAT = 2
+FORMAT, _PLAIN = 3, 2
 
 
 @dataclass(frozen=True, eq=False)
@@ -31,6 +32,8 @@ class Preparation:
         kind: what the examples were taken for.
         notes: what was found and not used, and what was decided for the user.
         label_column: the name of the labels' column, if there is one and it has a name; None where it was not noted.
+        encoding: of the columns, before the scaling; empty where they are the inputs.
+        targets: the scaling of the numbers that a regression predicts.
     """
 
     scaling: Scaling
@@ -40,10 +43,26 @@ class Preparation:
     columns: tuple[str, ...] = ()
     kind: Kind = "given"
     label_column: str | None = None
+    encoding: Encoding = ()
+    targets: Scaling | None = None
+
+    def cells(self, inputs: Tensor) -> dict[str, str]:
+        """The row of a table that has become these `inputs` [features], by the names of its columns."""
+        values = self.scaling.undone(inputs)
+        values[(values * self.scaling.scale).abs() < 1e-6] = 0  # what rounding has left of it
+        left, found = iter(values.tolist()), dict[str, str]()
+        for column in self.encoding or map(Column, self.columns):
+            if column.categories:
+                text = ([word for word in column.categories if next(left) > 0.5] or ["(other)"])[0]
+            else:
+                text = amount(next(left))
+            found[column.name] = "(gap)" if not text or (column.indicator and next(left) > 0.5) else text
+        return found
 
     def as_json(self) -> dict[str, Any]:
         """As JSON has it, to the last bit."""
-        s = self.scaling
+        more: dict[str, Any] = {"encoding": list(map(asdict, self.encoding))} if self.encoding else {}
+        more |= {"targets": self.targets.as_json()} if self.targets else {}
         return {
             "says": self.says,
             "notes": list(self.notes),
@@ -51,8 +70,8 @@ class Preparation:
             "columns": list(self.columns),
             "kind": self.kind,
             "label_column": self.label_column,
-            "scaling": {"scale": s.scale.tolist(), "shift": s.shift.tolist(), "span": s.span, "says": s.says},
-        }
+            "scaling": self.scaling.as_json(),
+        } | more
 
     @classmethod
     def from_json(cls, content: dict[str, Any]) -> "Preparation":
@@ -61,12 +80,11 @@ class Preparation:
         Raises:
             KeyError, TypeError, ValueError: it gave no such thing.
         """
-        scaling = content["scaling"]
-        scale, shift = (torch.tensor(scaling[name], dtype=torch.float64) for name in ("scale", "shift"))
-        span = scaling["span"] and (float(scaling["span"][0]), float(scaling["span"][1]))
+        encoding = tuple(Column(**one) for one in content.get("encoding", ()))
+        targets = Scaling.from_json(content["targets"]) if "targets" in content else None
         names = tuple(map(str, content["class_names"]))
         told = content["says"], tuple(content["notes"]), tuple(content["columns"]), content["kind"]
-        return cls(Scaling(scale, shift, span, scaling["says"]), names, *told, content.get("label_column"))
+        return cls(Scaling.from_json(content["scaling"]), names, *told, content.get("label_column"), encoding, targets)
 
 
 @dataclass(frozen=True, eq=False)
@@ -85,7 +103,8 @@ class Note:
         """As text, of which `from_json` makes the same."""
         sketch = asdict(self.sketch)
         counts = {name: count for name, count in sketch.items() if name != "values"}  # where format 1 has them, too
-        content = {"format": FORMAT, **counts, "sketch": sketch}
+        newer = self.preparation and (self.preparation.encoding or self.preparation.targets)
+        content = {"format": FORMAT if newer else _PLAIN, **counts, "sketch": sketch}
         return json.dumps(content | (self.preparation.as_json() if self.preparation else {}))
 
     @classmethod
@@ -98,7 +117,7 @@ class Note:
         content = json.loads(text)
         if not isinstance(content, dict) or "format" not in content:
             return cls(Sketch.from_json(text))
-        if content["format"] != FORMAT:
+        if content["format"] not in (_PLAIN, FORMAT):
             raise ValueError(f"its format is {content['format']}, of a later release")
         try:
             sketch = Sketch.from_json(json.dumps(content["sketch"]))

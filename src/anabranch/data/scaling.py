@@ -12,7 +12,7 @@ Arrays that a Python program gives are scaled by their type, as release 0.1.0 di
 
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from typing import Literal
+from typing import Any, Literal
 
 import torch
 from torch import Tensor
@@ -51,7 +51,29 @@ class Scaling:
         if examples.mapped or examples.rows is not None:
             return replace(examples, scale=self.scale, shift=self.shift)
         scaled = in_memory(examples.features, examples.labels, self.scale, self.shift, dtype)
-        return replace(scaled, shape=examples.shape, uncounted=examples.uncounted, origin=examples.origin)
+        return replace(
+            scaled, shape=examples.shape, uncounted=examples.uncounted, origin=examples.origin, weights=examples.weights
+        )
+
+    def done(self, stored: Tensor) -> Tensor:
+        """The scaled values of [n, features], float64."""
+        return stored.double() * self.scale + self.shift
+
+    def undone(self, values: Tensor) -> Tensor:
+        """The reverse."""
+        return (values.double() - self.shift) / self.scale
+
+    def as_json(self) -> dict[str, Any]:
+        """As JSON has it, to the last bit."""
+        return {"scale": self.scale.tolist(), "shift": self.shift.tolist(), "span": self.span, "says": self.says}
+
+    @classmethod
+    def from_json(cls, content: dict[str, Any]) -> "Scaling":
+        """What `as_json` gave."""
+        scale, shift = (torch.tensor(content[name], dtype=torch.float64) for name in ("scale", "shift"))
+        return cls(
+            scale, shift, content["span"] and (float(content["span"][0]), float(content["span"][1])), content["says"]
+        )
 
     def brightness(self, values: Tensor) -> Tensor | None:
         """Scaled `values` [n, features] as stored ones, 0 being the least and 1 the largest of those it was fitted to.
@@ -62,7 +84,7 @@ class Scaling:
         if self.scale.ndim == 0 or self.span is None:
             return None
         low, high = self.span
-        return ((values.double() - self.shift) / self.scale - low) / ((high - low) or 1.0)
+        return (self.undone(values) - low) / ((high - low) or 1.0)
 
 
 def fit(rule: Scale, train: Examples, kind: Kind = "given") -> Scaling:

@@ -15,15 +15,17 @@ from anabranch.data.coursera import coursera_digits
 from anabranch.data.dataset import Dataset
 from anabranch.data.division import Division, assemble, divide
 from anabranch.data.formats.arrays.stored import NO_MEMORY
-from anabranch.data.formats.catalogue import FORMATS, content_of
-from anabranch.data.formats.content import Content, Header, Learnt, read_earlier
+from anabranch.data.formats.catalogue import FORMATS, NAMED, content_of, ending
+from anabranch.data.formats.content import Content, Header, Schema, read_earlier
 from anabranch.data.formats.pictures.idx import read_idx_folder
 from anabranch.data.former import ENDINGS, read_formerly
 from anabranch.data.mnist import mnist_folder
 from anabranch.data.parts import Parts, as_stored, from_arrays, from_content
+from anabranch.data.preparation import Preparation
 from anabranch.data.scaling import Scale
+from anabranch.data.targets import Problem
 from anabranch.data.tensors import Array
-from anabranch.errors import UsageError, unknown_name
+from anabranch.errors import UsageError, flag, unknown_name
 from anabranch.notices import notice
 from anabranch.wording import quoted
 
@@ -45,21 +47,23 @@ class Manner:
         labels: the column or the array of the labels, where the file's own names do not tell.
         classes: how many there are, if the user knows.
         names: of the classes that a run has learnt, by which the labels are read.
-        learnt: the columns of a table from which it has learnt.
+        schema: what is known of a table's columns.
         regression: as for `as_dataset`.
         own_module: as for `as_dataset`.
         rules: of which release.
         header: whether a table of text has names, where its rows do not tell.
+        problem: as of `targets.is_regression`.
     """
 
     labels: str | None = None
     classes: int | None = None
     names: Sequence[str] | None = None
-    learnt: Learnt | None = None
+    schema: Schema | None = None
     regression: bool = False
     own_module: bool = False
     rules: Rules = TODAY
     header: Header | None = None
+    problem: Problem | None = "classification"
 
 
 def load(
@@ -76,6 +80,10 @@ def load(
     rules: Rules = TODAY,
     dtype: torch.dtype = torch.float32,
     narrow: bool = False,
+    problem: Problem | None = "classification",
+    ignore: Sequence[str] = (),
+    sample_weight: str | None = None,
+    subsample: float = 1.0,
 ) -> Dataset:
     """Load a data set by its name in `SOURCES`, or from a path: a file of one of `FORMATS`, or a folder of images.
 
@@ -84,12 +92,14 @@ def load(
     left alone: to choose options by. `scale` is described at `scaling.fit`; the others at `Manner`. Values are kept in
     `dtype`, but for bytes, which stay bytes; so do, if `narrow`, pictures of whole numbers of any type, which take a
     quarter of the memory then. Else they are scaled as those that a program gives, by their largest.
+    `ignore` and `sample_weight` name columns of a table; `subsample` is the part of the training examples that is used.
 
     Raises:
         UsageError: the name is unknown, the path does not exist, or an option is wrong.
         DataError: the content is damaged or does not fit together, or its labels are years or keys.
     """
-    manner = Manner(labels=labels, header=header, classes=classes, regression=regression, rules=rules)
+    schema = Schema(encoding=None, ignored=tuple(ignore), weights=sample_weight)
+    manner = Manner(labels, classes, None, schema, regression, rules=rules, header=header, problem=problem)
     with in_memory(name_or_path):
         parts = read(name_or_path, manner)
         return assemble(
@@ -102,6 +112,7 @@ def load(
             validation_fraction=validation_fraction,
             regression=regression,
             dtype=dtype,
+            subsample=subsample,
         )
 
 
@@ -118,16 +129,23 @@ def load_unscaled(
     names: Sequence[str] | None = None,
     columns: Sequence[str] = (),
     label_column: str | None = None,
+    known: Preparation | None = None,
+    problem: Problem | None = "classification",
+    ignore: Sequence[str] = (),
+    sample_weight: str | None = None,
+    subsample: float = 1.0,
 ) -> Division:
     """As `load`, for those who scale by themselves. With no `test_fraction` nothing is held out as a test part.
 
-    `names` are those of the classes that a run has learnt, `columns` and `label_column` as of `Learnt`.
+    `names` are those of the classes that a run has learnt, `columns` and `label_column` as of `Schema`,
+    `known` as of `divide`.
 
     Raises:
         UsageError, DataError: as `load`; or there is a label that is none of `names`.
     """
-    learnt = Learnt(tuple(columns), label_column) if columns else None
-    manner = Manner(labels=labels, header=header, classes=classes, names=names, learnt=learnt, rules=rules)
+    encoding = known.encoding if known else () if columns else None
+    schema = Schema(tuple(columns), label_column, encoding, tuple(ignore), sample_weight)
+    manner = Manner(labels, classes, names, schema, rules=rules, header=header, problem=problem)
     with in_memory(name_or_path):
         return divide(
             name_or_path,
@@ -136,6 +154,8 @@ def load_unscaled(
             test_fraction=test_fraction,
             classes=classes,
             validation_fraction=validation_fraction,
+            subsample=subsample,
+            known=known,
         )
 
 
@@ -162,7 +182,12 @@ def read(name_or_path: str, manner: Manner) -> Parts:
     Raises:
         UsageError, DataError: as `load`.
     """
+    if manner.schema and (manner.schema.ignored or manner.schema.weights) and ending(Path(name_or_path)) not in NAMED:
+        option = flag("ignore" if manner.schema.ignored else "sample_weight")
+        raise UsageError(f"{option} names a column of a table, which {name_or_path} is not: leave it out.")
     if name_or_path in SOURCES:
+        if manner.problem == "regression":
+            raise UsageError(f"{name_or_path} has classes, and no numbers to predict: give a regression other data.")
         if manner.labels is not None:
             notice(f"{name_or_path} has labels of its own: '{manner.labels}' is not used.")
         if manner.header is not None:
@@ -172,10 +197,12 @@ def read(name_or_path: str, manner: Manner) -> Parts:
     if manner.rules == 1 and path.suffix.lower() in ENDINGS:
         return read_formerly(path, regression=manner.regression)
     with read_earlier(manner.rules != TODAY):
-        content = content_of(path, manner.labels, manner.learnt, former=manner.rules != TODAY, header=manner.header)
+        content = content_of(path, manner.labels, manner.schema, former=manner.rules != TODAY, header=manner.header)
     for sentence in content.notes:
         notice(sentence)
     if manner.rules == 1:
+        if content.words is not None:
+            raise UsageError(f"{path} has words or gaps, which {flag('rules')} 1 does not read: leave that out.")
         return from_arrays(content.x, content.y, content.x_test, content.y_test, str(path))
     return from_content(
         content,
@@ -187,6 +214,7 @@ def read(name_or_path: str, manner: Manner) -> Parts:
         # MATLAB alone counts from 1; in all other files a program's own module finds the numbers of its outputs.
         own_numbers=manner.own_module and path.suffix.lower() != ".mat",
         former=manner.rules != TODAY,
+        problem=manner.problem,
     )
 
 

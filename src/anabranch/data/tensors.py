@@ -7,7 +7,7 @@ import numpy.typing as npt
 import torch
 from torch import Tensor
 
-from anabranch.errors import DataError
+from anabranch.errors import DataError, flag
 
 Array = npt.NDArray[Any]
 ImageShape = tuple[int, int] | None
@@ -60,7 +60,7 @@ def label_tensor(array: Array, what: str) -> Tensor:
     if flat.dtype.kind == "f":
         bad = np.flatnonzero(~np.isfinite(flat) | (flat != np.round(flat)))
         if bad.size:
-            more = "; for a regression, give anabranch.fit a loss" if np.isfinite(flat[bad[0]]) else ""
+            more = f"; for a regression, use {flag('problem', 'regression')}" if np.isfinite(flat[bad[0]]) else ""
             raise DataError(f"row {bad[0]} of {what} has the label {flat[bad[0]]}: labels must be whole numbers{more}.")
     if (large := np.flatnonzero(np.abs(flat.astype(np.float64)) >= _LARGE)).size:
         raise DataError(f"row {large[0]} of {what} has the label {flat[large[0]]}: number the classes from 0.")

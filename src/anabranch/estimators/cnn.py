@@ -10,8 +10,9 @@ from anabranch.comm.base import Communicator
 from anabranch.data import Examples
 from anabranch.data.augmentation.rows import Augmented, check_in_sight
 from anabranch.errors import UsageError
-from anabranch.estimators.classifier import Auto, NetworkClassifier
+from anabranch.estimators.classifier import NetworkClassifier
 from anabranch.estimators.namesakes import training_options, units
+from anabranch.estimators.network import Auto, ClassWeight
 from anabranch.estimators.notes import Notes
 from anabranch.estimators.parameters import Arithmetic, RandomState, in_its_manner
 from anabranch.estimators.pictures import ImageShape, as_rows, picture_shape
@@ -67,6 +68,7 @@ class CNNClassifier(NetworkClassifier):
         steps: likewise.
         world: likewise.
         partitioned: likewise.
+        class_weight: likewise.
 
     Attributes:
         model_: the network as `anabranch train --model` takes it, with its pictures and outputs.
@@ -111,6 +113,7 @@ class CNNClassifier(NetworkClassifier):
         steps: Steps = "auto",
         world: World | None = None,
         partitioned: bool = False,
+        class_weight: ClassWeight = None,
     ) -> None:
         self.layers = layers
         self.image_shape = image_shape
@@ -138,6 +141,7 @@ class CNNClassifier(NetworkClassifier):
         self.steps = steps
         self.world = world
         self.partitioned = partitioned
+        self.class_weight = class_weight
 
     def _options(self, x: Any, schedule: Schedule, workers: Workers) -> Config:
         options = training_options(

@@ -10,9 +10,10 @@ from torch import nn
 from anabranch.comm.base import Communicator
 from anabranch.data.ranges import is_square
 from anabranch.errors import UsageError
-from anabranch.estimators.classifier import Auto
-from anabranch.estimators.layered import LayeredClassifier
+from anabranch.estimators.classifier import NetworkClassifier
+from anabranch.estimators.layered import LayeredEstimator
 from anabranch.estimators.namesakes import learning_rate, solver, suggested
+from anabranch.estimators.network import Auto, ClassWeight
 from anabranch.estimators.notes import Notes
 from anabranch.estimators.parameters import (
     Arithmetic,
@@ -54,7 +55,7 @@ from anabranch.training.pretrain import pretrain
 _FOR_PICTURES = (500, 500, 2000)  # Hinton & Salakhutdinov 2006
 
 
-class DBNClassifier(LayeredClassifier):
+class DBNClassifier(NetworkClassifier, LayeredEstimator):
     """A deep belief network with a softmax layer: what `anabranch train --model dbn` trains.
 
     Restricted Boltzmann machines with binary units, or denoising autoencoders, learn one after another, each from the
@@ -99,6 +100,7 @@ class DBNClassifier(LayeredClassifier):
         steps: likewise.
         world: likewise.
         partitioned: likewise.
+        class_weight: likewise.
 
     Attributes:
         rbms_: the pretrained machines, lowest first, before fine-tuning: each a fitted `BernoulliRBM`. Of an
@@ -146,6 +148,7 @@ class DBNClassifier(LayeredClassifier):
         steps: Steps = "auto",
         world: World | None = None,
         partitioned: bool = False,
+        class_weight: ClassWeight = None,
     ) -> None:
         self.hidden_layer_sizes = hidden_layer_sizes
         self.pretrain_iter = pretrain_iter
@@ -178,6 +181,7 @@ class DBNClassifier(LayeredClassifier):
         self.steps = steps
         self.world = world
         self.partitioned = partitioned
+        self.class_weight = class_weight
 
     def _tell_range(self, x: Any) -> None:
         tell_range(x, binary=self.pretrain_iter != 0)  # without pretraining it is a network like others

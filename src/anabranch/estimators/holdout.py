@@ -1,7 +1,7 @@
 """Early stopping: examples that are not trained on, how many of them are classified well, and the best weights."""
 
 from dataclasses import dataclass
-from math import ceil
+from math import ceil, inf
 from typing import Any
 
 import numpy as np
@@ -11,11 +11,11 @@ from torch import Tensor, nn
 
 from anabranch.data.transfer import moved
 from anabranch.errors import UsageError
-from anabranch.estimators.rows import CHUNK
+from anabranch.estimators.rows import CHUNK, Labelled
 from anabranch.kernels import Array
 from anabranch.models.modes import evaluating
+from anabranch.objectives import Outputs
 from anabranch.strategies import EpochReport
-from anabranch.strategies.shard import Rows
 
 
 def divided(labels: Tensor, fraction: float, random_state: Any) -> tuple[Array, Array]:
@@ -47,20 +47,26 @@ class HeldOut:
 
     Attributes:
         rows: all of them, on each worker.
+        outputs: of the network. Linear ones are wrong by their squared error over the variance: the score is R².
     """
 
-    rows: Rows
+    rows: Labelled
+    outputs: Outputs = "softmax"
 
     @torch.no_grad()
     def errors(self, network: nn.Module, rank: int = 0, size: int = 1) -> tuple[float, int]:
         """Of the share of worker `rank` of `size`: how many get a wrong class, or any wrong label; and their number."""
-        wrong, share = 0, torch.arange(rank, len(self.rows), size)
+        wrong, share = 0.0, torch.arange(rank, len(self.rows), size)
         first = next(network.parameters())
         with evaluating(network):
             for index in torch.split(share, CHUNK):
                 batch = moved(self.rows.take(index, first.dtype), first.device)
                 assert batch.y is not None
                 logits = network(batch.x)
+                if self.outputs == "linear" and self.rows.labels is not None:
+                    variance = self.rows.labels.var(0, correction=0)
+                    wrong += float(((logits - batch.y).cpu().square() / variance.where(variance > 0, 1)).mean(1).sum())
+                    continue
                 missed = logits.argmax(1) != batch.y if batch.y.dim() == 1 else ((logits > 0) != (batch.y > 0)).any(1)
                 wrong += int(missed.sum())
         return wrong, len(share)
@@ -78,7 +84,7 @@ class Best:
         scores: of all epochs.
     """
 
-    def __init__(self, network: nn.Module, score: float = -1.0) -> None:
+    def __init__(self, network: nn.Module, score: float = -inf) -> None:
         self.score, self.scores = score, list[float]()
         self._parameters = list(network.parameters())
         self._weights = self._copied()

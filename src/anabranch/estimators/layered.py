@@ -1,4 +1,4 @@
-"""What `MLPClassifier` and `DBNClassifier` share: fully connected hidden layers, whose sizes are a parameter."""
+"""What perceptrons and `DBNClassifier` share: fully connected hidden layers, whose sizes are a parameter."""
 
 from collections.abc import Callable, Sequence
 from numbers import Integral
@@ -9,8 +9,8 @@ import torch
 from torch import Tensor, nn
 
 from anabranch.errors import UsageError
-from anabranch.estimators.classifier import NetworkClassifier
 from anabranch.estimators.namesakes import units
+from anabranch.estimators.network import NetworkEstimator
 from anabranch.estimators.rows import CHUNK, as_tensor
 from anabranch.models import Activation, mlp
 from anabranch.options.config import Config
@@ -24,14 +24,14 @@ _UNITS: dict[Activation, Callable[[Tensor], Tensor]] = {
 }
 
 
-class LayeredClassifier(NetworkClassifier):
+class LayeredEstimator(NetworkEstimator):
     """Of fully connected layers."""
 
     hidden_layer_sizes: int | Sequence[int]
     dropout: float = 0.0
 
     def _unfilled(self, dtype: torch.dtype) -> nn.Module:
-        sizes = [*(len(weights) for weights in self.coefs_), len(self.classes_)]
+        sizes = [*(len(weights) for weights in self.coefs_), self.n_outputs_]
         return mlp(sizes, activation=units(self), dropout=self.dropout, generator=torch.Generator(), dtype=dtype)
 
     def _outputs_for(self, rows: Rows) -> Tensor:

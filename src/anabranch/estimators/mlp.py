@@ -7,9 +7,10 @@ from typing import Any, Literal
 from torch import nn
 
 from anabranch.comm.base import Communicator
-from anabranch.estimators.classifier import Auto
-from anabranch.estimators.layered import LayeredClassifier
+from anabranch.estimators.classifier import NetworkClassifier
+from anabranch.estimators.layered import LayeredEstimator
 from anabranch.estimators.namesakes import check_left_alone, training_options, units
+from anabranch.estimators.network import Auto, ClassWeight
 from anabranch.estimators.notes import Notes
 from anabranch.estimators.parameters import Arithmetic, RandomState, real
 from anabranch.estimators.workers import Workers
@@ -29,7 +30,104 @@ _LEFT_ALONE = {
 }
 
 
-class MLPClassifier(LayeredClassifier):
+class Perceptron(LayeredEstimator):
+    """The parameters of `MLPClassifier` and `MLPRegressor`."""
+
+    _TASK = TRAINING
+    _PHASE = staticmethod(training)
+
+    def __init__(
+        self,
+        hidden_layer_sizes: int | Sequence[int] = (100,),
+        *,
+        activation: Activation | Literal["logistic"] = "relu",
+        solver: RuleName = "sgd",
+        learning_rate: float | Literal["constant"] = 0.1,
+        schedule: Schedule = "constant",
+        momentum: float | None = None,
+        alpha: float = 0.0,
+        batch_size: int | Auto = "auto",
+        max_iter: int = 20,
+        tol: float | None = None,
+        strategy: str | Strategy = "averaging",
+        workers: int = 1,
+        dtype: Arithmetic = "float32",
+        verbose: int = 0,
+        random_state: RandomState = None,
+        learning_rate_init: float | None = None,
+        warm_start: bool = False,
+        early_stopping: bool = False,
+        validation_fraction: float = 0.1,
+        n_iter_no_change: float | None = None,
+        shuffle: bool = True,
+        nesterovs_momentum: bool = False,
+        beta_1: float = 0.9,
+        beta_2: float = 0.999,
+        epsilon: float = 1e-8,
+        power_t: float = 0.5,
+        max_fun: int = 15000,
+        device: Device = "cpu",
+        steps: Steps = "auto",
+        world: World | None = None,
+        partitioned: bool = False,
+        class_weight: ClassWeight = None,
+    ) -> None:
+        self.hidden_layer_sizes = hidden_layer_sizes
+        self.activation = activation
+        self.solver = solver
+        self.learning_rate = learning_rate
+        self.schedule = schedule
+        self.momentum = momentum
+        self.alpha = alpha
+        self.batch_size = batch_size
+        self.max_iter = max_iter
+        self.tol = tol
+        self.strategy = strategy
+        self.workers = workers
+        self.dtype = dtype
+        self.verbose = verbose
+        self.random_state = random_state
+        self.learning_rate_init = learning_rate_init
+        self.warm_start = warm_start
+        self.early_stopping = early_stopping
+        self.validation_fraction = validation_fraction
+        self.n_iter_no_change = n_iter_no_change
+        self.shuffle = shuffle
+        self.nesterovs_momentum = nesterovs_momentum
+        self.beta_1 = beta_1
+        self.beta_2 = beta_2
+        self.epsilon = epsilon
+        self.power_t = power_t
+        self.max_fun = max_fun
+        self.device = device
+        self.steps = steps
+        self.world = world
+        self.partitioned = partitioned
+        self.class_weight = class_weight
+
+    def _options(self, x: Any, schedule: Schedule, workers: Workers) -> Config:
+        check_left_alone(self, _LEFT_ALONE)
+        options = training_options(
+            self, x, schedule=schedule, batch_size=self._batch(x.shape[0], workers), tolerance=self._tolerance()
+        )
+        model = ModelDescription("mlp", (*self._sizes(x), self.n_outputs_))
+        described = ModelOptions(model=str(model), activation=units(self), outputs=self._outputs)
+        return Config(model=described, parallel=self._parallel(workers), training=options)
+
+    def _refined(self, rule: Rule) -> Rule:
+        return replace(
+            rule,
+            nesterov=bool(self.nesterovs_momentum),
+            beta_1=real(self, "beta_1", below=1),
+            beta_2=real(self, "beta_2", below=1),
+            epsilon=real(self, "epsilon", positive=True),
+        )
+
+    def _begin(self, config: Config, rows: Rows, workers: Workers, comm: Communicator, notes: Notes) -> nn.Module:  # noqa: ARG002
+        return build_network(config.model, config.training.seed, config.training.numerics)
+
+
+class MLPClassifier(NetworkClassifier, Perceptron):
     """A multilayer perceptron with a softmax layer: what `anabranch train --model mlp` trains.
 
     It takes scikit-learn's parameters, whose names mean the same here, or are refused with what to use in their place.
@@ -75,6 +173,7 @@ class MLPClassifier(LayeredClassifier):
         world: auto, mpi or torch: the processes of a group train it together, as in `anabranch.fit`; each calls `fit`.
             Else this process trains alone.
         partitioned: each of these processes brings its own part of X and y; implies world="auto".
+        class_weight: "balanced", or how much each class counts in the loss.
 
     Attributes:
         classes_: the labels, in the order of the outputs.
@@ -93,94 +192,3 @@ class MLPClassifier(LayeredClassifier):
         n_features_in_: features seen by `fit`.
         feature_names_in_: their names, if X has names.
     """
-
-    _TASK = TRAINING
-    _PHASE = staticmethod(training)
-
-    def __init__(
-        self,
-        hidden_layer_sizes: int | Sequence[int] = (100,),
-        *,
-        activation: Activation | Literal["logistic"] = "relu",
-        solver: RuleName = "sgd",
-        learning_rate: float | Literal["constant"] = 0.1,
-        schedule: Schedule = "constant",
-        momentum: float | None = None,
-        alpha: float = 0.0,
-        batch_size: int | Auto = "auto",
-        max_iter: int = 20,
-        tol: float | None = None,
-        strategy: str | Strategy = "averaging",
-        workers: int = 1,
-        dtype: Arithmetic = "float32",
-        verbose: int = 0,
-        random_state: RandomState = None,
-        learning_rate_init: float | None = None,
-        warm_start: bool = False,
-        early_stopping: bool = False,
-        validation_fraction: float = 0.1,
-        n_iter_no_change: float | None = None,
-        shuffle: bool = True,
-        nesterovs_momentum: bool = False,
-        beta_1: float = 0.9,
-        beta_2: float = 0.999,
-        epsilon: float = 1e-8,
-        power_t: float = 0.5,
-        max_fun: int = 15000,
-        device: Device = "cpu",
-        steps: Steps = "auto",
-        world: World | None = None,
-        partitioned: bool = False,
-    ) -> None:
-        self.hidden_layer_sizes = hidden_layer_sizes
-        self.activation = activation
-        self.solver = solver
-        self.learning_rate = learning_rate
-        self.schedule = schedule
-        self.momentum = momentum
-        self.alpha = alpha
-        self.batch_size = batch_size
-        self.max_iter = max_iter
-        self.tol = tol
-        self.strategy = strategy
-        self.workers = workers
-        self.dtype = dtype
-        self.verbose = verbose
-        self.random_state = random_state
-        self.learning_rate_init = learning_rate_init
-        self.warm_start = warm_start
-        self.early_stopping = early_stopping
-        self.validation_fraction = validation_fraction
-        self.n_iter_no_change = n_iter_no_change
-        self.shuffle = shuffle
-        self.nesterovs_momentum = nesterovs_momentum
-        self.beta_1 = beta_1
-        self.beta_2 = beta_2
-        self.epsilon = epsilon
-        self.power_t = power_t
-        self.max_fun = max_fun
-        self.device = device
-        self.steps = steps
-        self.world = world
-        self.partitioned = partitioned
-
-    def _options(self, x: Any, schedule: Schedule, workers: Workers) -> Config:
-        check_left_alone(self, _LEFT_ALONE)
-        options = training_options(
-            self, x, schedule=schedule, batch_size=self._batch(x.shape[0], workers), tolerance=self._tolerance()
-        )
-        model = ModelDescription("mlp", (*self._sizes(x), len(self.classes_)))
-        described = ModelOptions(model=str(model), activation=units(self), outputs=self._outputs)
-        return Config(model=described, parallel=self._parallel(workers), training=options)
-
-    def _refined(self, rule: Rule) -> Rule:
-        return replace(
-            rule,
-            nesterov=bool(self.nesterovs_momentum),
-            beta_1=real(self, "beta_1", below=1),
-            beta_2=real(self, "beta_2", below=1),
-            epsilon=real(self, "epsilon", positive=True),
-        )
-
-    def _begin(self, config: Config, rows: Rows, workers: Workers, comm: Communicator, notes: Notes) -> nn.Module:  # noqa: ARG002
-        return build_network(config.model, config.training.seed, config.training.numerics)

@@ -42,7 +42,7 @@ class SparseRows:
     def take(self, index: Tensor, dtype: torch.dtype) -> Batch:
         """The rows at `index` [batch]."""
         y = None if self.labels is None else self.labels.index_select(0, index)
-        return Batch(_dense(self.matrix[index.numpy()], dtype), y)
+        return Batch(_dense(self.matrix[index.numpy()], dtype), y.to(dtype) if y is not None and y.dim() > 1 else y)
 
     def chunks(self, size: int, dtype: torch.dtype) -> Iterator[Batch]:
         """All rows in order, at most `size` at a time."""

@@ -9,11 +9,10 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.nn import functional as F
 
 from anabranch.models.modes import evaluating
 from anabranch.objectives import Outputs
-from anabranch.objectives.outputs import logistic_loss
+from anabranch.objectives.outputs import LOSSES
 from anabranch.types import Batch
 
 MOST_MISTAKES = 20
@@ -49,12 +48,14 @@ class Judgement:
         taken: how many examples of a class were taken for which other, by (own class, predicted class).
         loss: the cross-entropy, mean over the examples, in nats.
         mistakes: the worst, the worst first.
+        auc: area under the ROC curve, of each class against the rest, on average; None of one class, or of very many.
     """
 
     counts: Tensor
     taken: Counter[tuple[int, int]]
     loss: float
     mistakes: tuple[Mistake, ...] = ()
+    auc: float | None = None
 
     @property
     def examples(self) -> int:
@@ -96,12 +97,28 @@ class Judgement:
             matrix[own, own] -= times
         return matrix
 
+    @property
+    def scores(self) -> dict[str, list[float | None]]:
+        """Precision, recall and F1 of each class; None where there is nothing to divide by."""
+        right, named = self.counts.clone(), self.counts.clone()
+        for (own, predicted), times in self.taken.items():
+            right[own] -= times
+            named[own] -= times
+            named[predicted] += times
+        wholes = {"precision": named, "recall": self.counts, "f1": (named + self.counts).double() / 2}
+        return {
+            name: [part / n if n else None for part, n in zip(right.tolist(), whole.tolist(), strict=True)]
+            for name, whole in wholes.items()
+        }
+
     def as_json(self) -> dict[str, Any]:
         """For `evaluation.json`."""
         return {
             "examples": self.examples,
             "wrong": self.wrong,
             "confusion": self.confusion.tolist() if len(self.counts) <= MOST_CLASSES else None,
+            "scores": self.scores if len(self.counts) <= MOST_CLASSES else None,
+            "auc": self.auc,
             "mistakes": [
                 {
                     "row": one.row,
@@ -126,6 +143,7 @@ def judge(network: nn.Module, batches: Iterable[Batch], outputs: Outputs = "soft
     """
     counts, taken = torch.zeros(0, dtype=torch.int64), Counter[tuple[int, int]]()
     loss, worst = 0.0, list[Mistake]()
+    ranked: list[tuple[Tensor, Tensor]] = []
     with evaluating(network):
         for batch in batches:
             logits, labels = batch.through(network).cpu(), _labels(batch).cpu()
@@ -136,9 +154,25 @@ def judge(network: nn.Module, batches: Iterable[Batch], outputs: Outputs = "soft
             taken.update(zip(labels[missed].tolist(), predicted[missed].tolist(), strict=True))
             here = labels.bincount(minlength=logits.shape[1])
             counts = here if len(counts) == 0 else counts + here
-            mean = F.cross_entropy(logits, labels) if outputs == "softmax" else logistic_loss(logits, labels)
-            loss += float(mean) * len(batch)
-    return Judgement(counts, taken, loss / int(counts.sum()), tuple(worst))
+            loss += float(LOSSES[outputs](logits, labels)) * len(batch)
+            if logits.shape[1] <= MOST_CLASSES:
+                ranked.append((logits.double().log_softmax(1) if outputs == "softmax" else logits, labels))
+    auc = _auc(*map(torch.cat, zip(*ranked, strict=True))) if ranked else None
+    return Judgement(counts, taken, loss / int(counts.sum()), tuple(worst), auc)
+
+
+def _auc(scores: Tensor, labels: Tensor) -> float | None:
+    """How often an example of a class has a higher score for it than another example; a tie counts half.
+
+    As `roc_auc_score` of scikit-learn, whose import would take longer than a small run.
+    """
+    areas = []
+    for number, column in enumerate(scores.T):
+        own, others = column[labels == number], column[labels != number].sort().values
+        if len(own) and len(others):
+            beaten = sum(int(torch.searchsorted(others, own, right=ties).sum()) for ties in (False, True))
+            areas.append(beaten / (2 * len(own) * len(others)))
+    return sum(areas) / len(areas) if areas else None
 
 
 def _mistakes(

@@ -133,7 +133,9 @@ def squared_output_error(
     with evaluating(network):
         for batch in batches:
             logits = batch.through(network)
-            output = logits.softmax(dim=1) if outputs == "softmax" else logits.sigmoid()
+            output = (
+                logits.softmax(dim=1) if outputs == "softmax" else logits if outputs == "linear" else logits.sigmoid()
+            )
             if batch.y is not None:
                 target = batch.y if batch.y.dim() > 1 else F.one_hot(batch.y, output.shape[1])
                 squared += float((output - target).square_().sum(dtype=torch.float64))

@@ -1,17 +1,21 @@
 """A trained model without Anabranch: as modules of plain torch, and as ONNX."""
 
+import json
 import logging
 import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 
+from anabranch.data import Preparation
+from anabranch.data.encoding import Encoder
 from anabranch.errors import AnabranchError, UsageError, flag
 from anabranch.finished.trained import Trained
 
 INSTALL = "pip install 'anabranch[onnx]'"
+METADATA = "data.json"  # the key under which an exported file tells what is done to the data
 INPUT, BATCH = "x", "batch"  # names in the ONNX graph
 
 
@@ -29,8 +33,25 @@ def plain_network(trained: Trained) -> nn.Module:
     return trained.network
 
 
-def onnx_bytes(trained: Trained, network: nn.Module) -> bytes:
+class Prepared(nn.Module):
+    """`network` from a user's own numbers, as `Encoder` takes them; a regression to the targets' own units."""
+
+    def __init__(self, network: nn.Module, preparation: Preparation) -> None:
+        super().__init__()
+        self.network, self._preparation = network, preparation
+        self.encoder = Encoder(preparation.encoding) if preparation.encoding else nn.Identity()
+
+    def forward(self, x: Tensor) -> Tensor:
+        """[batch, columns] to [batch, outputs]."""
+        scaling, targets = self._preparation.scaling, self._preparation.targets
+        found: Tensor = self.network(self.encoder(x) * scaling.scale.to(x.dtype) + scaling.shift.to(x.dtype))
+        return (found - targets.shift.to(x.dtype)) / targets.scale.to(x.dtype) if targets else found
+
+
+def onnx_bytes(trained: Trained, network: nn.Module, preparation: Preparation | None = None) -> bytes:
     """`network` as an ONNX model, by torch's own exporter: input "x" [batch, inputs], for batches of any size.
+
+    With a `preparation` it is `Prepared`, and has that in its metadata.
 
     Raises:
         UsageError: the packages for ONNX are missing, or the model does not tell its number of inputs.
@@ -43,14 +64,16 @@ def onnx_bytes(trained: Trained, network: nn.Module) -> bytes:
         )
     _check_packages()
     # Two examples: an exporter takes a batch of one for a constant.
-    example = torch.zeros(2, trained.inputs, dtype=trained.config.training.numerics.weights)
+    width = len(preparation.encoding) if preparation and preparation.encoding else trained.inputs
+    example = torch.zeros(2, width, dtype=trained.config.training.numerics.weights)
+    network = Prepared(network, preparation).to(example.dtype).eval() if preparation else network
     try:
         with _quiet():
             program = torch.onnx.export(
                 network,
                 (example,),
                 input_names=[INPUT],
-                output_names=["logits" if trained.network is not None else "codes"],
+                output_names=[trained.outputs],
                 dynamic_shapes=({0: torch.export.Dim(BATCH)},),
                 dynamo=True,
                 verbose=False,
@@ -62,6 +85,8 @@ def onnx_bytes(trained: Trained, network: nn.Module) -> bytes:
         ) from error
     if program is None:
         raise AnabranchError(f"torch's exporter returned no ONNX program: use {flag('format')} safetensors.")
+    if preparation:
+        program.model.metadata_props[METADATA] = json.dumps(preparation.as_json())
     content: bytes = program.model_proto.SerializeToString()
     return content
 

@@ -15,8 +15,8 @@ from anabranch.records.whereabouts import check_there
 _BEYOND = 2.0  # values up to this may be of data in [0, 1], a little outside
 
 
-def own_data(config: Config) -> Division:
-    """What a run had, unscaled.
+def own_data(config: Config, noted: Note | None = None) -> Division:
+    """What a run had, unscaled; but encoded as it has `noted`.
 
     Raises:
         UsageError: a Python program gave them, or they are no longer there.
@@ -30,13 +30,10 @@ def own_data(config: Config) -> Division:
     check_there(config)
     return load_unscaled(
         options.data,
-        seed=config.training.seed,
-        test_fraction=options.test_fraction,
+        **config.reading,
         classes=options.classes,
         validation_fraction=options.validation_fraction,
-        labels=options.labels,
-        header=options.header,
-        rules=config.run.rules,
+        known=noted.preparation if noted else None,
     )
 
 

@@ -1,19 +1,58 @@
-"""What a classifier takes examples for, as a table."""
+"""What a model takes examples for, as a table."""
 
 import csv
 import io
 from collections.abc import Iterable, Sequence
+from functools import cache
+from typing import Any, TextIO
 
+import numpy as np
 import torch
 from torch import nn
 
 from anabranch.data.origin import Origin
+from anabranch.data.tensors import Array
+from anabranch.finished.predictor import Predictor
+from anabranch.models import DBN
 from anabranch.models.modes import evaluating
 from anabranch.objectives import Outputs
 from anabranch.types import Batch
+from anabranch.wording import cell
 
 HEADS = ("row", "class", "probability")
 MOST_CLASSES = 1000  # whose probabilities are all written
+
+
+def write_predictions(predictor: Predictor, data: str, file: TextIO) -> int:
+    """Write a line of CSV for each row of `data`, part by part; how many there were."""
+    count, labelled = 0, False
+    for content, found in predictor.parts(data):
+        assert content.origin is not None
+        labelled = labelled if count else content.y is not None
+        columns = {str(content.origin.kind): _texts(content.origin.places)}
+        if labelled:
+            columns["label"] = _texts(np.full(len(found), "") if content.y is None else content.y)
+        if predictor.classifies:
+            names = predictor.class_names(found.shape[1])
+            columns["class"] = "%s", np.array(list(map(cell, names)), object)[found.argmax(1)].tolist()
+            columns["probability"] = "%.6f", found.max(1).tolist()
+            for name, chances in zip(names, found.T, strict=True) if len(names) <= MOST_CLASSES else ():
+                columns[f"probability of {name}" if name in columns else name] = "%.6f", chances.tolist()
+        else:
+            kind = "unit" if isinstance(predictor.model, DBN) else "prediction"
+            for number, values in enumerate(found.T, 1):
+                columns[f"{kind} {number}" if found.shape[1] > 1 else kind] = "%.9g", values.tolist()
+        if not count:
+            file.write(",".join(map(cell, columns)) + "\n")
+        forms, cells = zip(*columns.values(), strict=True)
+        line = ",".join(forms) + "\n"  # several times as fast as a writer of CSV, which looks at every cell
+        file.write("".join([line % row for row in zip(*cells, strict=True)]))
+        count += len(found)
+    return count
+
+
+def _texts(values: Array) -> tuple[str, list[Any]]:
+    return "%s", values.tolist() if values.dtype.kind in "biuf" else list(map(cache(cell), map(str, values.tolist())))
 
 
 @torch.no_grad()

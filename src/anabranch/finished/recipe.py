@@ -30,8 +30,7 @@ def recipe(trained: Trained, network: nn.Module, file: Path) -> str:
     numbers = ", dtype=torch.float64" if precise else ""
     shape = f"1, {width}" if width else "1, ..."
     comment = "" if width else "# "
-    outputs = "logits" if trained.network is not None else "codes"
-    return "\n".join([*lines, f"{comment}{outputs} = model(torch.zeros({shape}{numbers}))"]) + "\n"
+    return "\n".join([*lines, f"{comment}{trained.outputs} = model(torch.zeros({shape}{numbers}))"]) + "\n"
 
 
 def _sources(network: nn.Module) -> list[str]:

@@ -30,6 +30,7 @@ class Selection:
         image_shape: (height, width) in pixels where a row is an image.
         class_names: what the data call the classes, one name each.
         shape: (channels, height, width) of an image.
+        scaling: that they have got.
     """
 
     name: str
@@ -38,6 +39,7 @@ class Selection:
     image_shape: tuple[int, int] | None
     class_names: tuple[str, ...] = ()
     shape: tuple[int, ...] | None = None
+    scaling: Scaling | None = None
 
 
 def own_part(
@@ -56,7 +58,7 @@ def own_part(
         UsageError, DataError: as `anabranch.data.load`.
     """
     chosen: Part = part or config.measured_on
-    division = own_data(config)
+    division = own_data(config, noted)
     if width is not None and division.train.width != width:
         raise UsageError(
             f"the model has {width} inputs, but {division.name} has {division.train.width} features: "
@@ -113,6 +115,9 @@ def other_part(
         names=own.class_names if own and own.class_names else None,
         columns=own.columns if own else (),
         label_column=own.label_column if own else None,
+        known=own,
+        problem="regression" if own and own.targets else "classification",
+        ignore=() if own and own.columns else config.reading["ignore"],
     )
     division = read(labels=labels) if labels else _as_own(read, _own_labels(config, own))
     found = division.train.width
@@ -140,7 +145,8 @@ def other_part(
 def _own_labels(config: Config, own: Preparation | None) -> str | None:
     """How the run was told where its labels are: a table's column by its name, for others may have another place."""
     named = own.label_column if own else None
-    return named if named and config.data.labels else config.data.labels
+    given = config.data.target or config.data.labels
+    return named if named and given else given
 
 
 def _as_own(read: Callable[..., Division], labels: str | None) -> Division:
@@ -180,4 +186,5 @@ def _scaled(division: Division, part: Part, scaling: Scaling, dtype: torch.dtype
         division.image_shape,
         division.class_names,
         division.shape,
+        scaling,
     )

@@ -47,17 +47,27 @@ class Trained:
         return first.in_features if isinstance(first, nn.Linear) else None
 
     @property
+    def outputs(self) -> str:
+        """What they are called."""
+        return "codes" if self.network is None else "predictions" if self.config.model.outputs == "linear" else "logits"
+
+    @property
     def pictures(self) -> tuple[int, ...] | None:
         """(channels, height, width) of an example, if the network makes pictures of rows."""
-        first = self._first
-        if not isinstance(first, nn.Unflatten) or first.dim != 1 or min(first.unflattened_size) < 1:
-            return None
-        return tuple(first.unflattened_size)
+        return pictures_of(self.network)
 
     @property
     def _first(self) -> nn.Module | None:
         """The lowest layer, or the whole."""
         return self.network[0] if isinstance(self.network, nn.Sequential) and len(self.network) else self.network
+
+
+def pictures_of(network: nn.Module | None) -> tuple[int, ...] | None:
+    """As `Trained.pictures`."""
+    first = network[0] if isinstance(network, nn.Sequential) and len(network) else network
+    if not isinstance(first, nn.Unflatten) or first.dim != 1 or min(first.unflattened_size) < 1:
+        return None
+    return tuple(first.unflattened_size)
 
 
 def read_trained(path: Path) -> Trained:

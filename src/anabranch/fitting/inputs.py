@@ -53,6 +53,7 @@ class FitInputs:
         begun: how a run that goes on treats them.
         metrics: further figures of the test part, by their names.
         partitioned: whether each rank brings its own part of the data.
+        weights: of the examples, where they are no column.
     """
 
     model: nn.Module | str
@@ -64,6 +65,7 @@ class FitInputs:
     begun: Begun = field(default_factory=Begun)
     metrics: Mapping[str, Metric] = field(default_factory=dict)
     partitioned: bool = False
+    weights: object = None
 
     def __post_init__(self) -> None:
         if self.loss is not None and isinstance(self.model, str | DBN):
@@ -99,13 +101,10 @@ class FitInputs:
             self.data,
             self.test,
             regression=self.loss is not None,
-            seed=config.training.seed,
-            test_fraction=config.data.test_fraction,
+            **config.reading,
+            weights=self.weights,
             scale=config.data.scale,
             own_module=self.module is not None and not isinstance(self.model, DBN),
-            labels=config.data.labels,
-            header=config.data.header,
-            rules=config.run.rules,
             anew=not self.cache,
             length=self._length(config, 1 if comm else config.parallel.workers),
             pool=None if comm is None else partial(pooled, comm),
@@ -179,7 +178,7 @@ def as_config(given: FitInputs, options: dict[str, Any]) -> Config:
         UsageError: a value has the wrong type, or a momentum goes with no such update rule.
     """
     said = grouped({name: value for name, value in (options | given.options()).items() if value is not None})
-    config = updated(with_usual(Config(), given.name), said, "fit")
+    config = updated(with_usual(Config(), given.name, options["target"]), said, "fit")
     PhaseOptions.of(config.training).check_momenta()
     if config.data.validation_fraction and not config.watched_fraction:
         raise UsageError(

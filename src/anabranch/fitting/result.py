@@ -9,8 +9,11 @@ from typing import Any
 import numpy as np
 from torch import Tensor, nn
 
+from anabranch.data.tensors import Array
 from anabranch.errors import UsageError
+from anabranch.finished.predictor import Predictor
 from anabranch.fitting.interruption import InterruptedFlag
+from anabranch.records.summary import answer
 from anabranch.strategies import EpochReport, Throughput
 from anabranch.types import Step
 from anabranch.wording import counted
@@ -71,6 +74,7 @@ class Fit:
         summary: what `anabranch train` writes to summary.json; and "test_loss", where `fit` was given a loss.
         virtual_seconds: of all workers, on a simulated cluster; None elsewhere.
         interrupted: whether Ctrl-C has ended it early.
+        predictor: `model` with what was done to its data; `predict`, `predict_proba` and `transform` are its methods.
     """
 
     model: nn.Module
@@ -79,6 +83,32 @@ class Fit:
     summary: dict[str, Any]
     virtual_seconds: float | None = None
     interrupted: bool = InterruptedFlag()  # type: ignore[assignment]
+    predictor: Predictor | None = field(default=None, compare=False)
+
+    def predict(self, rows: Any) -> Array:
+        """The classes or numbers for `rows` as training got them: see `Predictor`."""
+        return self._predictor.predict(rows)
+
+    def predict_proba(self, rows: Any) -> Array:
+        """The probability of each of `classes`, [n, classes]."""
+        return self._predictor.predict_proba(rows)
+
+    def transform(self, rows: Any) -> Array:
+        """The activities of the last hidden layer, [n, units]."""
+        return self._predictor.transform(rows)
+
+    @property
+    def classes(self) -> Array:
+        """As the data had them."""
+        return self._predictor.classes
+
+    @property
+    def _predictor(self) -> Predictor:
+        if self.predictor is None:
+            raise UsageError(
+                "this module takes several inputs, or what a collate_fn makes, unscaled: call it yourself."
+            )
+        return self.predictor
 
     def __repr__(self) -> str:
         return as_text(self)
@@ -183,10 +213,18 @@ class History:
         }
 
 
-def fit_of(model: nn.Module, history: dict[str, Any], summary: dict[str, Any], virtual: float | None = None) -> Fit:
+def fit_of(
+    model: nn.Module,
+    history: dict[str, Any],
+    summary: dict[str, Any],
+    predictor: Predictor | None,
+    virtual: float | None = None,
+) -> Fit:
     """From what `History.as_json` gave."""
     epochs = tuple(Epoch(**epoch) for epoch in history["epochs"])
-    return Fit(model, epochs, tuple(Throughput(**one) for one in history["workers"]), summary, virtual)
+    return Fit(
+        model, epochs, tuple(Throughput(**one) for one in history["workers"]), summary, virtual, predictor=predictor
+    )
 
 
 def _sum(before: Throughput | None, one: Throughput) -> Throughput:
@@ -221,6 +259,8 @@ def as_html(fit: Fit) -> str:
 
 
 def _quality(fit: Fit) -> str:
+    if "regression" in fit.summary:
+        return answer(fit.summary)
     if fit.test_error is not None:
         return f"{fit.summary['measured_on']} error {fit.test_error:.2%}"
     if fit.test_loss is not None:

@@ -1,16 +1,18 @@
 """`anabranch.fit`: a run of `anabranch train`, from a Python program and with its own objects."""
 
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
+from typing import Any, Literal
 
+from numpy.typing import ArrayLike
 from torch import nn
 
 from anabranch.cluster import Cluster
 from anabranch.data import Scale, Source
 from anabranch.data.formats.content import Header
 from anabranch.data.program.loader import batch_size_of
-from anabranch.errors import DataError, Interrupted, UsageError
+from anabranch.data.targets import Problem
+from anabranch.errors import speaking_python
 from anabranch.evaluation.measures import Metric
 from anabranch.fitting.inputs import FitInputs, as_cluster, as_config
 from anabranch.fitting.interruption import InterruptedFlag
@@ -20,7 +22,9 @@ from anabranch.fitting.strategy import StrategyLike, named_strategy
 from anabranch.objectives import Loss
 from anabranch.optim import Decay, RuleName, Schedule
 from anabranch.options.config import GROUP_OF, Arithmetic, Device, Kept, Steps, World
+from anabranch.options.model import PROGRAM
 from anabranch.split.plan import Cut
+from anabranch.wording import cell
 
 _OF_RULES = ("optimizer", "learning_rate", "momentum", "schedule", "warm_up", "clip_norm", "decay", "weight_decay")
 
@@ -63,6 +67,14 @@ def fit(
     test_fraction: float = 0.2,
     scale: Scale = "auto",
     labels: str | None = None,
+    target: str | None = None,
+    problem: Problem | None = None,
+    ignore: str | Sequence[str] | None = None,
+    class_weight: str | Mapping[Any, float] | None = None,
+    sample_weight: ArrayLike | None = None,
+    subsample: float | None = None,
+    max_seconds: float | None = None,
+    track: Literal["wandb", "mlflow"] | None = None,
     header: Header | None = None,
     augment: str | None = None,
     cache: bool = False,
@@ -89,9 +101,10 @@ def fit(
     Args:
         model: a module, from batches of examples to logits [batch, classes], or to what `loss` takes; or a
             name, as of `anabranch train --model`.
-        data: a pair (features, targets) of arrays or tensors, a `torch.utils.data.Dataset` or `DataLoader`, an
-            `anabranch.Dataset`, or a name or path, as of `--data`. Features become floating point; the module is given
-            them in their shape, those of named data and of ours as rows. A tuple or dict of features is several inputs.
+        data: a pair (features, targets) of arrays or tensors, a data frame, a `torch.utils.data.Dataset` or
+            `DataLoader`, an `anabranch.Dataset`, or a name or path, as of `--data`. Features become floating point; the
+            module is given them in their shape, those of named data and of ours as rows. A tuple or dict of features is
+            several inputs.
         test: data of the same kind to be tested on; unless given a part of `data` is held out.
         loss: (outputs, targets) to the mean over the batch, a scalar tensor; cross-entropy unless given. With a loss
             targets may be any numbers [n, …], and integers stay integers, unless it takes none. The parameters of a
@@ -138,6 +151,15 @@ def fit(
         test_fraction: of `data`, where they have no test part of their own.
         scale: of features, as `--scale`; unless given, a module of your own gets them as they are, but for pictures.
         labels: the column or array of the labels in a file, as `--labels`.
+        target: the column to predict, of a file or a data frame: classes or numbers, as `--target`.
+        problem: "classification" or "regression", where the labels do not tell. The model of a regression computes
+            standardised targets; `Fit.predict` gives them in their own units.
+        ignore: columns that are not learnt from.
+        class_weight: "balanced", or how much each class counts in the loss.
+        sample_weight: how much each example of `data` counts; or the name of the column that says so.
+        subsample: the part of the training examples that is used.
+        max_seconds: end with the last epoch that fits into so much training time.
+        track: log options and epochs there, to the run that is open or a new one.
         header: whether a table of text has names, "yes" or "no", as `--header`.
         augment: changes the training pictures at random, anew in every epoch, as `--augment`: "digits", "photos", or
             terms such as "rotate=15,shift=2,flip". They are [n, height, width] or [n, channels, height, width].
@@ -166,19 +188,17 @@ def fit(
     InterruptedFlag.insist()
     options["batch_size"] = batch_size_of(data) if batch_size is None else batch_size
     options["out"] = None if out is None else str(out)
-    given = FitInputs(model, data, test, loss, cache, steps_per_epoch, metrics=metrics or {}, partitioned=partitioned)
+    options["scale"] = None if scale == "auto" else scale
+    if ignore is not None and not isinstance(ignore, str):
+        options["ignore"] = ",".join(cell(str(name)) for name in ignore)
+    if isinstance(class_weight, Mapping):
+        options["class_weight"] = ",".join(cell(f"{name}={weight}") for name, weight in class_weight.items())
+    weights = None if isinstance(sample_weight, str) else sample_weight
+    if weights is not None:
+        options["sample_weight"] = f"{PROGRAM}weights"
+    given = FitInputs(
+        model, data, test, loss, cache, steps_per_epoch, metrics=metrics or {}, partitioned=partitioned, weights=weights
+    )
     with speaking_python(), named_strategy(strategy, {name: options[name] for name in _OF_RULES}) as chosen:
         config = as_config(given, options | chosen)
         return fitted(config, given, as_cluster(cluster), History(on_epoch), resume=resume, progress=progress)
-
-
-@contextmanager
-def speaking_python() -> Iterator[None]:
-    """Have sentences name options as `fit` calls them: batch_size, not --batch-size."""
-    try:
-        yield
-    except Interrupted as error:
-        again = f"{str(error).rstrip('.')}: go on by the same fit with resume=True."
-        raise Interrupted(error.exit_code - 128, again) from error
-    except (UsageError, DataError) as error:
-        raise type(error)(error.in_python()) from error

@@ -14,12 +14,16 @@ from anabranch.cluster import Cluster
 from anabranch.comm.base import Communicator
 from anabranch.comm.processes import PROCESSES, joined
 from anabranch.comm.tensors import gather_all, share_tensors, share_text
+from anabranch.data import Preparation, Scaling
+from anabranch.data.lazy.asked import Asked
 from anabranch.errors import UsageError
+from anabranch.finished.predictor import Predictor
 from anabranch.fitting.folder import as_decided, run_folder
 from anabranch.fitting.inputs import FitInputs, loaded, resolved
 from anabranch.fitting.interruption import catching_ctrl_c, until_interrupted
 from anabranch.fitting.module import share_module, trained_model
 from anabranch.fitting.result import Fit, History, fit_of
+from anabranch.models import DBN
 from anabranch.notices import notice
 from anabranch.options.config import Config
 from anabranch.records.checkpoint import load_world
@@ -138,7 +142,7 @@ def _trained(
     run = replace(run, parts=replace(run.parts, records=[history], finished=finished))
     if comm:
         drive(run, folder, display, comm)
-        return fit_of(*ended[0])
+        return fit_of(*ended[0], _predictor(ended[0][0], run))
     with nullcontext() if folder else catching_ctrl_c() as stop:
         run = until_interrupted(run, stop) if stop else run
         if stage is None:
@@ -147,4 +151,16 @@ def _trained(
             world = stage.world(start=load_world(folder.checkpoints) if folder else [])
             summary = drive(run, folder, display, world, staged=stage.staged, read=stage.read)
             virtual = max(account.clock for account in world.ledger.accounts())
-    return replace(fit_of(*ended[0][:2], summary, virtual), interrupted=bool(stop and stop.signal_number))
+    trained = fit_of(*ended[0][:2], summary, _predictor(ended[0][0], run), virtual)
+    return replace(trained, interrupted=bool(stop and stop.signal_number))
+
+
+def _predictor(model: nn.Module, run: ResolvedRun) -> Predictor | None:
+    dataset = run.dataset
+    if isinstance(dataset.test, Asked) and dataset.test.take(torch.arange(1)).inputs:
+        return None
+    preparation = dataset.preparation or Preparation(
+        Scaling(dataset.train.scale, dataset.train.shift), dataset.class_names
+    )
+    classifies = dataset.classes > 0 and run.parts.classifies and not isinstance(model, DBN)
+    return Predictor(model, preparation, run.config, dataset.train.width, classifies, dataset.train.shape)

@@ -18,10 +18,9 @@ from anabranch.comm.base import Communicator
 from anabranch.comm.processes import joined
 from anabranch.comm.staging import reaching
 from anabranch.comm.tensors import share_tensors, share_text
-from anabranch.errors import DivergedError, UsageError
+from anabranch.errors import DivergedError, UsageError, speaking_python
 from anabranch.fitting.module import share_module
 from anabranch.fitting.own_loop import InStep, OwnLoop, OwnTask
-from anabranch.fitting.run import speaking_python
 from anabranch.optim import DEFAULT_RULE
 from anabranch.options.config import World
 from anabranch.strategies import PostLocal, Strategy, TaskState, catalogue

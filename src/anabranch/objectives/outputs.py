@@ -1,7 +1,8 @@
-"""What a classifier's outputs mean, the loss that goes with it, and the objective that computes it fastest."""
+"""What a network's outputs mean, the loss that goes with it, and the objective that computes it fastest."""
 
 from typing import Literal
 
+import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
@@ -13,8 +14,9 @@ from anabranch.objectives.split import SplitBackPropagation
 from anabranch.objectives.wrapped import Penalised
 from anabranch.split.network import SplitNetwork
 
-Outputs = Literal["softmax", "logistic"]
-"""softmax: one class of all. logistic: each class for itself, as in Dziwulski's document, equation 2.8."""
+Outputs = Literal["softmax", "logistic", "linear"]
+"""softmax: one class of all. logistic: each class for itself, as in Dziwulski's document, equation 2.8.
+linear: numbers, of a regression."""
 
 
 def logistic_loss(logits: Tensor, labels: Tensor) -> Tensor:
@@ -24,6 +26,32 @@ def logistic_loss(logits: Tensor, labels: Tensor) -> Tensor:
     """
     target = (labels if labels.dim() > 1 else F.one_hot(labels, logits.shape[1])).to(logits.dtype)
     return F.binary_cross_entropy_with_logits(logits, target, reduction="sum") / len(logits)
+
+
+def squared_loss(outputs: Tensor, targets: Tensor) -> Tensor:
+    """Half the mean squared error of [batch, outputs], as scikit-learn has it."""
+    return F.mse_loss(outputs, targets) / 2
+
+
+LOSSES: dict[Outputs, Loss] = {"softmax": F.cross_entropy, "logistic": logistic_loss, "linear": squared_loss}
+
+
+def with_weights(labels: Tensor, weights: Tensor) -> Tensor:
+    """`labels` [n] or [n, k] with a last column of `weights` [n], scaled to a mean of 1: so they travel together."""
+    return torch.column_stack([labels.double(), weights / weights.mean()])
+
+
+def weighted_loss(kind: Outputs, outputs: Tensor, weighted: Tensor) -> Tensor:
+    """The mean of each example's loss times its weight, for labels `with_weights`."""
+    labels, weights = weighted[:, :-1], weighted[:, -1]
+    if kind == "linear":
+        each = (outputs - labels).square().mean(1) / 2
+    elif kind == "softmax":
+        each = F.cross_entropy(outputs, labels[:, 0].long(), reduction="none")
+    else:
+        target = labels if labels.shape[1] > 1 else F.one_hot(labels[:, 0].long(), outputs.shape[1]).to(outputs.dtype)
+        each = F.binary_cross_entropy_with_logits(outputs, target, reduction="none").sum(1)
+    return (each * weights).mean()
 
 
 def back_propagation(
@@ -45,8 +73,7 @@ def back_propagation(
         seed: of the network's noise until the first `start_epoch`.
         loss: in place of the cross-entropy.
     """
-    usual = logistic_loss if outputs == "logistic" else F.cross_entropy
-    own = usual if loss is None else loss  # a module with a length may count as false
+    own = LOSSES[outputs] if loss is None else loss  # a module with a length may count as false
     if isinstance(network, SplitNetwork):
         objective: Objective = SplitBackPropagation(network, loss=own, precision=precision, seed=seed)
         return Penalised(objective, network, penalty, network.squares) if penalty else objective

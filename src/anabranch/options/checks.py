@@ -23,6 +23,8 @@ def check_before_launch(config: Config) -> None:
         UsageError: naming it.
     """
     check_ranges(config)
+    if config.data.target and config.data.labels:
+        raise UsageError(f"{flag('target')} and {flag('labels')} both name what is predicted: leave one out.")
     check_data_servers(config)
     _check_needs(config, "parameter server")
     for name in sorted(config.strategy_names):
@@ -81,7 +83,7 @@ def check_ranges(config: Config) -> None:
 
 def _check_needs(config: Config, *needs: Need) -> None:
     """Refuse options that were changed, and need one of these things, which the run lacks."""
-    usual = with_usual(Config(), config.model.model).changed(
+    usual = with_usual(Config(), config.model.model, config.data.target).changed(
         momentum=usual_momentum(config.training.optimizer, config.parallel.strategy),
         finetune_momentum=usual_momentum(config.finetuning.finetune_optimizer, config.finetuning_strategy),
     )

@@ -11,6 +11,7 @@ import tyro
 from anabranch.data import TODAY, Rules, Scale
 from anabranch.data.augmentation.description import Augmentation
 from anabranch.data.formats.content import Header
+from anabranch.data.targets import Problem
 from anabranch.fields import Usual
 from anabranch.models import Activation, Start, VisibleUnits
 from anabranch.objectives import Outputs, Precision
@@ -18,11 +19,12 @@ from anabranch.objectives.numerics import Numerics
 from anabranch.optim import WEIGHT_DECAY, Decay, RuleName, Schedule
 from anabranch.options.declaration import Terms, setting
 from anabranch.options.layout import RankLayout
-from anabranch.options.model import ModelDescription
+from anabranch.options.model import PROGRAM, ModelDescription
 from anabranch.options.parallel import ParallelOptions as ParallelOptions
 from anabranch.options.parallel import World as World
 from anabranch.options.parallel import plain_strategies
 from anabranch.strategies.catalogue import Options, find
+from anabranch.wording import separated
 
 StopRule = Literal["epochs", "convergence"]
 Kept = Literal["last", "best"]
@@ -47,6 +49,20 @@ class DataOptions:
     docs/data.md lists all."""
     labels: Annotated[str | None, tyro.conf.arg(metavar="COLUMN")] = None
     """Where the labels are, unless the file's own names tell: a column's name, first, last, or an array's name."""
+    target: Annotated[str | None, tyro.conf.arg(metavar="COLUMN")] = None
+    """The column to predict: classes, or numbers. As --labels with --problem auto.
+    The default model is then an mlp, with --scale standard and --schedule cosine."""
+    problem: Annotated[Problem | None, tyro.conf.arg(metavar="{auto,classification,regression}")] = None
+    """By default labels with decimals are a regression. auto: so are more than 20 different whole numbers."""
+    ignore: Annotated[str | None, tyro.conf.arg(metavar="COLUMNS")] = None
+    """Columns of a table that are not learnt from, with commas between."""
+    class_weight: Annotated[str | None, tyro.conf.arg(metavar="WEIGHTS")] = None
+    """How much each class counts in the loss. balanced: all alike, however rare. Or by their names: yes=5,no=1."""
+    sample_weight: Annotated[str | None, tyro.conf.arg(metavar="COLUMN")] = None
+    """The column that says how much each row counts in the loss."""
+    subsample: Annotated[float | None, tyro.conf.arg(metavar="FRACTION")] = None
+    """Train on such a part of the examples, for a first try.
+    In `train`, --sample is the same unless the strategy has it."""
     header: Annotated[Header | None, tyro.conf.arg(metavar="{yes,no}")] = None
     """Whether a text table has a row of column names. By default this is detected."""
     test_fraction: float = 0.2
@@ -92,7 +108,8 @@ class ModelOptions:
     """Initial weights of an mlp, uniform. fan-in: up to 1/sqrt(inputs) on either side of 0.
     glorot: up to sqrt(6/(inputs + outputs)), biases too. unit-interval: from 0 to 1, biases too."""
     outputs: Outputs = "softmax"
-    """Output layer of a classifier. softmax: classes exclude each other. logistic: each has its own cross-entropy."""
+    """Output layer of a classifier. softmax: classes exclude each other. logistic: each has its own cross-entropy.
+    A regression has linear ones."""
 
     @cached_property
     def description(self) -> ModelDescription:
@@ -116,7 +133,7 @@ class TrainingOptions:
     optimizer: RuleName = setting("sgd", "update rule")
     """Update rule, as torch has it (adamw: with --weight-decay). Convolutional networks have
     a rule, a rate and a schedule of their own, unless others are given."""
-    learning_rate: float = setting(Usual(0.1), "update rule")
+    learning_rate: Annotated[float, tyro.conf.arg(aliases=["--lr"])] = setting(Usual(0.1), "update rule")
     """Initial learning rate. By default --steps chooses it."""
     steps: Steps = setting("auto", resumable=True)
     """How to choose the learning rate, momentum, minibatch and clipping that you do not give.
@@ -253,6 +270,12 @@ class RunOptions:
     """The run's folder, which must not exist or be empty; runs/DATA-MODEL-DATE unless given."""
     test_each_epoch: bool = False
     """Measure and record the test error after every epoch with labels, too."""
+    max_seconds: Annotated[float | None, tyro.conf.arg(metavar="SECONDS")] = setting(None, least=0, resumable=True)
+    """End with the last epoch that fits into so much training time. A dbn's layers and fine-tuning share it."""
+    track: Annotated[Literal["wandb", "mlflow"] | None, tyro.conf.arg(metavar="{wandb,mlflow}")] = setting(
+        None, resumable=True
+    )
+    """Log the options and every epoch to Weights & Biases or MLflow, as their own environment variables direct."""
     checkpoint_seconds: float = setting(10.0, least=0, resumable=True)
     """Least time between checkpoints; they are written at the end of an epoch."""
     tensorboard: bool = setting(False, resumable=True)
@@ -313,6 +336,25 @@ class Config:
         theirs = {name for other in self.strategy_names for name in find(other).takes} - set(entry.takes)
         said = {name: value for name, value in self.parallel.of_strategy().items() if name not in theirs}
         return Options(**said, hosting=self.layout.hosting if entry.hosted else None)
+
+    @property
+    def reading(self) -> dict[str, Any]:
+        """How the data are read and divided, as arguments of `anabranch.data.load`."""
+        data = self.data
+        classes = data.classes is not None or self.model.outputs == "logistic"
+        usual = "auto" if data.target else None if self.model.description.layered else "classification"
+        implied = "regression" if self.model.outputs == "linear" else "classification" if classes else usual
+        return {
+            "labels": data.target or data.labels,
+            "header": data.header,
+            "rules": self.run.rules,
+            "seed": self.training.seed,
+            "test_fraction": data.test_fraction,
+            "problem": data.problem or implied,
+            "ignore": separated(data.ignore or ""),
+            "sample_weight": None if (data.sample_weight or "").startswith(PROGRAM) else data.sample_weight,
+            "subsample": 1.0 if data.subsample is None else data.subsample,
+        }
 
     @property
     def watched_fraction(self) -> float:

@@ -43,10 +43,11 @@ def preset(name: str) -> Config:
     return updated(Config(), PRESETS[name], f"preset {name}")
 
 
-def read_toml(path: Path, base: Config) -> Config:
+def read_toml(path: Path, base: Config, *, with_out: bool = True) -> Config:
     """`base`, changed by a file of tables like those of a run's `config.toml`.
 
     If it is that of a run of release 0.1.0, which names all options that there were, it is read by the rules of then.
+    Without `with_out` the file in a run's folder does not name that folder.
 
     Raises:
         UsageError: no such file, no TOML, or an option that does not exist or has the wrong type.
@@ -57,6 +58,8 @@ def read_toml(path: Path, base: Config) -> Config:
         base = updated(base, {"run": {"rules": STORED.run.rules}}, str(path))
     elif whole and isinstance(own, dict) and own["rules"] == 2 and "steps" not in tables["training"]:
         own["rules"] = 3  # what 2 meant before runs had such an option
+    if whole and not with_out and isinstance(tables["run"], dict) and path.with_name("environment.json").exists():
+        tables["run"].pop("out", None)
     return updated(base, tables, str(path))
 
 
@@ -112,10 +115,12 @@ def _updated_group(group: Any, table: dict[str, Any], source: str) -> Any:
     return dataclasses.replace(group, **table)
 
 
-def with_usual(config: Config, model: str) -> Config:
-    """`config` with the options of training that suit `model`, as `--model` has it."""
+def with_usual(config: Config, model: str, target: str | None = None) -> Config:
+    """`config` with the options of training that suit `model`, as `--model` has it, and a table with a `target`."""
     try:
         kind = ModelDescription.parse(model).kind
     except UsageError:
         return config  # whoever builds the model says what is wrong
+    if target and kind == "mlp":
+        return config.changed(scale="standard", schedule="cosine")
     return config.changed(**ARCHITECTURES[kind].training) if kind in ARCHITECTURES else config

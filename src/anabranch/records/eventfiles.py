@@ -22,7 +22,7 @@ from anabranch.types import Step
 if TYPE_CHECKING:
     from torch.utils.tensorboard import SummaryWriter
 
-FIGURES = ("loss", "error", "test_error", "learning_rate", "waiting", "staleness")
+FIGURES = ("loss", "error", "test_error", "test_loss", "learning_rate", "waiting", "staleness")
 """Of the line of an epoch, where it has them; and `samples_per_second`, which follows from two lines."""
 
 
@@ -87,7 +87,7 @@ class EventFiles:
             return
         for name, value in figures.items():
             if value is not None:
-                tag = f"{_tag(line['task'])}/{name}"
+                tag = f"{task_tag(line['task'])}/{name}"
                 at = self._origin + self._passed if self._origin else None
                 self._writer.add_scalar(tag, value, self._epochs, walltime=at)
         self._writer.flush()
@@ -107,7 +107,7 @@ def _writer(folder: Path) -> "SummaryWriter":
     return SummaryWriter(str(folder))
 
 
-def _tag(task: str) -> str:
+def task_tag(task: str) -> str:
     """`layer_1_784-500` of 'layer 1 (784-500)': what TensorBoard takes as it is."""
     return re.sub(r"[^\w.-]+", "_", task).strip("_")
 

@@ -20,8 +20,9 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from anabranch.data import Dataset, Examples
+from anabranch.data import Dataset, Examples, Preparation
 from anabranch.evaluation.judgement import Judgement
+from anabranch.evaluation.regression import Regression
 from anabranch.models import DBN
 from anabranch.records.features import Features, features
 from anabranch.seeding import generator
@@ -30,6 +31,7 @@ from anabranch.system.tensorfile import tensor_bytes
 
 SHOWN = 16
 GIBBS_STEPS = 100
+_MOST_COLUMNS = 30
 _COLOURS = 3  # red, green and blue
 _STREAM = int.from_bytes(b"gallery")
 
@@ -38,7 +40,7 @@ def write_gallery(
     folder: Path,
     dataset: Dataset,
     model: nn.Module,
-    judgement: Judgement | None,
+    judgement: Judgement | Regression | None,
     dtype: torch.dtype,
     seed: int,
     *,
@@ -50,7 +52,7 @@ def write_gallery(
         folder: of the run.
         dataset: whose test examples are shown.
         model: what was trained; of a DBN and of a convolutional network the layers are shown, too.
-        judgement: of the classifier, if there is one.
+        judgement: of the classifier or the regression, if there is one.
         dtype: of the model's arithmetic.
         seed: of the sampling.
         sampled: whether a DBN's layers are sampled from; those that were trained as autoencoders cannot be.
@@ -64,22 +66,30 @@ def write_gallery(
     if not isinstance(model, DBN):
         content |= {"first_layer": _first_layer(model, seen.first)} | seen.as_json()
     content |= judgement.as_json() if judgement else {"examples": len(dataset.test)}
-    if (origin := dataset.test.origin) is not None:
-        for one in content.get("mistakes", ()):
-            one[origin.kind] = origin.places[[one["row"]]].tolist()[0]
+    locate(content.get("mistakes", []), dataset.test, dataset.preparation)
     if dataset.classes:
-        names, outputs = dataset.class_names, len(judgement.counts) if judgement else 0
+        names, outputs = dataset.class_names, len(judgement.counts) if isinstance(judgement, Judgement) else 0
         content["class_names"] = [*names, *map(str, range(len(names), outputs))]  # some may not occur in the data
     write_json(folder / "evaluation.json", content)
     tensors = seen.tensors()
     if shape is not None:
-        images = _examples(dataset.test, judgement, dtype)
+        images = _examples(dataset.test, [one["row"] for one in content.get("mistakes", ())], dtype)
         if isinstance(model, DBN):
             images |= layer_images(model, images["originals"], seed, sampled=sampled)
         stored = _as_stored(images, dataset)
         tensors |= as_bytes(stored or images, shape, (0.0, 1.0) if stored else limits(images["originals"]))
     if tensors:
         write_bytes(folder / "pictures.safetensors", tensor_bytes(tensors))
+
+
+def locate(mistakes: list[dict[str, Any]], examples: Examples, preparation: Preparation | None) -> None:
+    """Add to each mistake where it is stored, and the cells of its row if that is one of a narrow table."""
+    narrow = preparation and preparation.kind == "table" and 0 < len(preparation.columns) <= _MOST_COLUMNS
+    for one in mistakes:
+        if examples.origin is not None:
+            one[examples.origin.kind] = examples.origin.places[[one["row"]]].tolist()[0]
+        if preparation and narrow:
+            one["cells"] = preparation.cells(examples.take(torch.tensor([one["row"]]), torch.float64).x.flatten())
 
 
 def _image_shape(dataset: Dataset, seen: Features) -> tuple[int, ...] | None:
@@ -93,11 +103,11 @@ def _image_shape(dataset: Dataset, seen: Features) -> tuple[int, ...] | None:
     return next((shape[1:] if shape[0] == 1 else shape for shape in known if shape[0] in (1, _COLOURS)), None)
 
 
-def _examples(test: Examples, judgement: Judgement | None, dtype: torch.dtype) -> dict[str, Tensor]:
+def _examples(test: Examples, mistakes: list[int], dtype: torch.dtype) -> dict[str, Tensor]:
     """The first of them, and the worst mistakes."""
     found = {"originals": test.take(torch.arange(min(SHOWN, len(test))), dtype).x}
-    if judgement and judgement.mistakes:
-        found["mistakes"] = test.take(torch.tensor([one.row for one in judgement.mistakes]), dtype).x
+    if mistakes:
+        found["mistakes"] = test.take(torch.tensor(mistakes), dtype).x
     return found
 
 

@@ -39,7 +39,7 @@ class RunJournal:
     Attributes:
         finished: summaries of the finished tasks: task, epochs, quantity, error, examples, seconds.
         earlier_seconds: of training by the processes before this one, where the run goes on.
-        test_error: called on rank 0 after each epoch, if it is set, and recorded with it; set on all ranks or on none.
+        test: called on rank 0 after each epoch, if it is set, for figures to record; set on all ranks or on none.
         metrics: likewise, of further figures by their names.
         pausing: part of the training that stands still meanwhile, which is the part of that time that does not count.
         records: what rank 0 tells the course of the run to.
@@ -80,7 +80,7 @@ class RunJournal:
         self.more_records: Callable[[], list[Record]] = list
         self.records: list[Record] = [self._recorder] if self._recorder else []
         self.finished: list[dict[str, Any]] = list(found.finished) if found else []
-        self.test_error: Callable[[], float] | None = None
+        self.test: Callable[[], dict[str, float]] | None = None
         self.metrics: Callable[[], dict[str, float | None]] | None = None
         self.pausing = 1.0
         self._clock, self._spent, self._verbose = clock, spent, verbose
@@ -189,7 +189,7 @@ class RunJournal:
         if self._leads:
             if self.judges():
                 began = time.monotonic()
-                more |= {"test_error": self.test_error()} if self.test_error else {}
+                more |= self.test() if self.test else {}
                 more |= {"metrics": self.metrics()} if self.metrics else {}
                 self._began += self.pausing * (time.monotonic() - began)
             wishes = [record.epoch(report, self._running["seconds"], more, self._ranks) for record in self.records]
@@ -212,7 +212,7 @@ class RunJournal:
 
     def judges(self) -> bool:
         """Where the test error, or another figure, is wanted after each epoch."""
-        return self.test_error is not None or self.metrics is not None
+        return self.test is not None or self.metrics is not None
 
     def checkpoint_due(self) -> bool:
         """After `checkpoint_seconds`, by the clock of rank 0."""

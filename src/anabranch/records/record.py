@@ -5,9 +5,9 @@
 {"kind": "traffic", "task": …, "examples": {"computed": …}, "staleness": {"0": 17, …}, "pushes_per_second": …}
 
 The updates of a server are the pushes that it has applied; a line of traffic ends a task whose workers went at their
-own pace. The lines of epochs have a run's "virtual_clock" on a simulated cluster, in seconds; "test_error" and
-"metrics", where they were watched; "figures" of the strategy's own, where it has some; and the share of the ranks' time
-in which they were "waiting", where that was.
+own pace. The lines of epochs have a run's "virtual_clock" on a simulated cluster, in seconds; "test_error",
+"test_loss" and "metrics", where they were watched; "figures" of the strategy's own, where it has some; and the share of
+the ranks' time in which they were "waiting", where that was.
 """
 
 import dataclasses

@@ -18,7 +18,7 @@ from anabranch.strategies import Hosting
 from anabranch.strategies.own_pace.quorum import LEFT_OUT
 from anabranch.system.files import write_json
 from anabranch.system.tensorfile import write_tensors
-from anabranch.wording import counted, quoted
+from anabranch.wording import counted, quoted, regression_text
 
 
 def write_results(
@@ -33,6 +33,7 @@ def write_results(
     earlier_seconds: float = 0.0,
     preparation: Preparation | None = None,
     metrics: dict[str, float | None] | None = None,
+    scores: dict[str, Any] | None = None,
 ) -> dict[str, Any]:
     """Write `model.safetensors` and `summary.json`, if there is a folder for them; return the summary.
 
@@ -48,6 +49,7 @@ def write_results(
         earlier_seconds: of the tasks' seconds those of processes before this one, of a run that was resumed.
         preparation: how the data were read, if that is known.
         metrics: further figures of the test part, if any were asked for.
+        scores: of the test part beside the error, as the summary names them.
     """
     tensors = {f"{'dbn' if isinstance(model, DBN) else 'network'}.{k}": t for k, t in model.state_dict().items()}
     if network is not None and network is not model:
@@ -59,6 +61,7 @@ def write_results(
     examples = sum(task["examples"] for task in tasks)
     summary = {
         "test_error": test_error,
+        **(scores or {}),
         "measured_on": config.measured_on,
         "seconds": round(seconds, 6),
         "samples_per_second": round(examples / seconds, 1) if seconds else None,
@@ -112,8 +115,6 @@ def sentences(summary: dict[str, Any], folder: RunFolder) -> list[str]:
         figures = f"{counted(task['epochs'], 'epoch')}, {reached}, {task['seconds']:.1f} s{kept}"
         lines.append(f"  {task['task']:<22} {figures}")
     lines += [f"  {task['task']:<22} {task['remark']}" for task in summary["tasks"] if task.get("remark")]
-    error = summary["test_error"]
-    lines.append("" if error is None else f"{summary.get('measured_on', 'test')} error {100 * error:.2f} %")
     rate = summary["samples_per_second"] or 0.0
     lines.append(f"{summary['seconds']:.1f} s of training, {rate:,.0f} samples/s")
     lines += [f"  {task['task']:<22} {_speed(task)}" for task in summary["tasks"]]
@@ -135,6 +136,14 @@ def sentences(summary: dict[str, Any], folder: RunFolder) -> list[str]:
     lines.append("  summary.json, model.safetensors, steps.jsonl, config.toml, checkpoints/")
     lines.append(f"  tensorboard/ (tensorboard --logdir {quoted(folder.path)})" if folder.events.is_dir() else "")
     return [line for line in lines if line]
+
+
+def answer(summary: dict[str, Any]) -> str:
+    """How good the model is; nothing where it predicts nothing."""
+    part, error = summary.get("measured_on", "test"), summary["test_error"]
+    if "regression" in summary:
+        return f"{part} {regression_text(summary['regression'])}"
+    return "" if error is None else f"{part} error {100 * error:.2f} %"
 
 
 def describe_ranks(workers: int, servers: int, world: str, threads: int, split: int = 1, data_servers: int = 0) -> str:

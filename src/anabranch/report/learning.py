@@ -11,7 +11,13 @@ FEW_EPOCHS = 12  # that all have a number on the axis
 
 def learning_section(runs: Sequence[Run]) -> Section:
     """How the runs learnt."""
-    charts = [*epoch_charts(runs), *test_error_charts(runs), *figure_charts(runs), *step_charts(runs)]
+    charts = [
+        *test_error_charts(runs),
+        *loss_charts(runs),
+        *epoch_charts(runs),
+        *figure_charts(runs),
+        *step_charts(runs),
+    ]
     text = tuple(_remarks(runs)) if charts else ("No epoch has ended yet.",)
     return Section("learning", "How it learnt", text, tuple(charts))
 
@@ -63,6 +69,30 @@ def test_error_charts(runs: Sequence[Run]) -> list[Chart]:
     note = f"The part of the {part} examples that were taken for another class."
     title = f"{part.capitalize()} error after each epoch"
     return [lines("test-error", title, note, series, epoch_axis(series), error_axis(part))]
+
+
+def loss_charts(runs: Sequence[Run]) -> list[Chart]:
+    """The loss of the held-out examples after each epoch, where it was watched; of one run beside that of training."""
+    part, series = held_out(runs), []
+    for run in runs:
+        if found := [line for line in run.epochs if "test_loss" in line]:
+            series.append(
+                Series(
+                    run.name if len(runs) > 1 else f"{part} examples",
+                    places(found),
+                    [line["test_loss"] for line in found],
+                )
+            )
+            if len(runs) == 1:
+                series.append(
+                    Series("training examples", places(found), [line["loss"] for line in found], reference=True)
+                )
+    if not series:
+        return []
+    note = "Where it rises while that of the training examples falls, the model overfits."
+    return [
+        lines("test-loss", f"{part.capitalize()} loss after each epoch", note, series, epoch_axis(series), Axis("loss"))
+    ]
 
 
 def figure_charts(runs: Sequence[Run]) -> list[Chart]:
@@ -128,7 +158,8 @@ NOTES = {
     "the epoch's examples: what contrastive divergence lowers.",
     "reconstruction loss": "Cross-entropy of a minibatch's examples and what is made of corrupted ones (of Gaussian "
     "units half the squared error), summed over the visible units, mean over the epoch's examples.",
-    "loss": "Cross-entropy of the minibatches, mean over the epoch's examples.",
+    "loss": "Cross-entropy of the minibatches (of a regression, half the squared error of standardised targets), mean "
+    "over the epoch's examples.",
     "distance of copies": "Root of the summed squared differences between both copies of the layers at the cuts, for "
     "all examples, as a part of the copies' own size.",
     "examples left out": "What workers had not pushed when a quorum of them ended the epoch.",

@@ -3,10 +3,11 @@
 from collections.abc import Sequence
 from pathlib import Path
 
-from anabranch.report.charts import Axis, layout, plain, shown
+from anabranch.report.charts import Axis, Series, layout, lines, plain, shown
 from anabranch.report.images import png
 from anabranch.report.page import Badge, Chart, Figure, Section, Table, Tags
 from anabranch.report.records import Json, Run, read_tensors
+from anabranch.wording import amount, regression_text
 
 PLACES = {"file": "file", "line": "line of the table", "index": "index in the data"}  # as of `data.origin`
 MOST_WRITTEN = 20  # classes of a matrix whose cells have room for their counts
@@ -16,12 +17,18 @@ SIDE = 440  # pixels
 def mistakes_section(run: Run) -> Section:
     """The classifier's mistakes."""
     found = run.evaluation
+    if found and "regression" in found:
+        return regression_section(found, run.held_out)
     if found is None or "confusion" not in found:
         return Section("mistakes", "What it mistook", (reason(run),))
     parts: list[Chart | Tags | Table] = []
     names = found.get("class_names")  # None of runs of release 0.1.0
     if found["confusion"]:
         parts.append(confusion_chart(found["confusion"], names))
+    if found.get("scores") and names:
+        columns = [["-" if one is None else f"{one:.3f}" for one in scores] for scores in found["scores"].values()]
+        caption = "Scores of each class" + ("" if found["auc"] is None else f"; AUC {found['auc']:.3f}")
+        parts.append(Table(caption, ("class", "precision", "recall", "F1"), tuple(zip(names, *columns, strict=True))))
     mistakes = [
         one | ({key: names[one[key]] for key in ("label", "predicted")} if names else {}) for one in found["mistakes"]
     ]
@@ -30,6 +37,39 @@ def mistakes_section(run: Run) -> Section:
     examples = f"{found['examples']:,} {run.held_out} examples"
     text = f"Of {examples}, {right:,} were classified rightly and {found['wrong']:,} were not."
     return Section("mistakes", "What it mistook", (text,), tuple(parts))
+
+
+def regression_section(found: Json, part: str) -> Section:
+    """Predictions against their targets, and the worst of them."""
+    targets, predicted = zip(*sorted(found["pairs"]), strict=True)
+    ends = [targets[0], targets[-1]]
+    series = [
+        Series(f"{part} examples", targets, predicted),
+        Series("exact", ends, ends, reference=True, straight=True),
+    ]
+    chart = lines(
+        "predictions",
+        "Predictions and their targets",
+        f"Of {len(targets)} examples.",
+        series,
+        Axis("target"),
+        Axis("prediction"),
+    )
+    chart.figure["data"][0]["mode"], chart.figure["layout"]["hovermode"] = "markers", "closest"
+    place = next((name for name in PLACES if name in found["mistakes"][0]), "row")
+    rows = tuple((str(one[place]), amount(one["label"]), amount(one["predicted"])) for one in found["mistakes"])
+    table = _with_cells(
+        Table("The worst mistakes", (PLACES.get(place, place), "is", "predicted"), rows), found["mistakes"]
+    )
+    text = f"Of {found['examples']:,} {part} examples: {regression_text(found['regression'])}."
+    return Section("mistakes", "What it mistook", (text,), (chart, table))
+
+
+def _with_cells(table: Table, mistakes: Sequence[Json]) -> Table:
+    """With the columns of the data, where the run has kept them."""
+    cells = [one.get("cells", {}) for one in mistakes]
+    rows = tuple((*row, *own.values()) for row, own in zip(table.rows, cells, strict=True))
+    return Table(table.caption, (*table.heads, *(cells[0] if cells else ())), rows)
 
 
 def reason(run: Run) -> str:
@@ -70,7 +110,7 @@ def worst(folder: Path, mistakes: Sequence[Json], part: str) -> list[Tags | Tabl
     rows = [(*(str(one[key]) for key in keys), *map(_chance, _probabilities(one))) for one in mistakes]
     where = (f"row of the {part} set", *([PLACES[place]] if place else []))
     heads = (*where, "is", "taken for", "with probability", "probability of its own class")
-    table = Table("The worst mistakes", heads, tuple(rows))
+    table = _with_cells(Table("The worst mistakes", heads, tuple(rows)), mistakes)
     images = read_tensors(folder / "pictures.safetensors", ("mistakes",)).get("mistakes")
     if images is None or not len(images):
         return [table] if place else []

@@ -9,7 +9,7 @@ from anabranch.report.page import Page, Section, Tile
 from anabranch.report.records import Json, Run
 from anabranch.report.setup import setup_section
 from anabranch.report.spending import time_section
-from anabranch.wording import counted, seconds_text
+from anabranch.wording import counted, regression_text, seconds_text
 
 
 def run_page(run: Run) -> Page:
@@ -34,6 +34,8 @@ def verdict(run: Run) -> str:
         return f"Not finished: {counted(len(run.epochs), 'epoch')} so far"
     if summary["test_error"] is not None:
         return f"{100 * summary['test_error']:.2f} % {run.held_out} error"
+    if "regression" in summary:
+        return regression_text(summary["regression"])
     last = summary["tasks"][-1]
     return f"{last['quantity'].capitalize()} {shown(last['error'])}"
 

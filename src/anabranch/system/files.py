@@ -41,9 +41,10 @@ def replacing(path: Path) -> Iterator[Path]:
         partial.replace(path)
         sync_folder(path.parent)
     except OSError as error:
+        raise storage_error(path, error) from error
+    finally:
         with contextlib.suppress(OSError):
             partial.unlink()
-        raise storage_error(path, error) from error
 
 
 def _write_into(path: Path, content: bytes) -> None:

@@ -138,7 +138,7 @@ def _default_sizes(model: ModelDescription, dataset: Dataset, rules: Rules) -> t
     width = dataset.train.width
     small = width < 256
     if model.kind == "mlp":
-        return width, 200 if small else 500, max(dataset.classes, 1)
+        return width, 200 if small else 500, max(dataset.outputs, 1)
     if rules != 1 and not _shows_pictures(dataset):
         return width, *TABLE_LAYERS
     return (width, 200, 200, 500) if small else (width, 500, 500, 2000)
@@ -158,14 +158,14 @@ def _check_sizes(model: ModelDescription, dataset: Dataset) -> None:
             f"the model has {sizes[0]} input units, but {dataset.name} has {width} features: "
             f"use {flag('model')} {replace(model, sizes=(width, *sizes[1:]))}."
         )
-    if model.kind == "mlp" and dataset.classes == 0:
+    if model.kind == "mlp" and dataset.outputs == 0:
         raise UsageError(
             f"an mlp learns from labels, but {dataset.name} has none: use {flag('model')} dbn, or give labels."
         )
-    if model.kind == "mlp" and sizes[-1] != dataset.classes:
+    if model.kind == "mlp" and sizes[-1] != dataset.outputs:
         raise UsageError(
-            f"the model has {sizes[-1]} output units, but {dataset.name} has {dataset.classes} classes: "
-            f"use {flag('model')} {replace(model, sizes=(*sizes[:-1], dataset.classes))}."
+            f"the model has {sizes[-1]} output units, but {dataset.name} has {dataset.predicted}: "
+            f"use {flag('model')} {replace(model, sizes=(*sizes[:-1], dataset.outputs))}."
         )
 
 

@@ -21,11 +21,7 @@ def load_data(config: Config, display: Display) -> Dataset:
     options, looked_at = config.data, config.watched_fraction
     dataset = load(
         options.data,
-        labels=options.labels,
-        header=options.header,
-        rules=config.run.rules,
-        seed=config.training.seed,
-        test_fraction=options.test_fraction,
+        **config.reading,
         scale=options.scale,
         classes=options.classes,
         validation_fraction=0.0 if looked_at else options.validation_fraction,

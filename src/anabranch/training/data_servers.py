@@ -6,6 +6,7 @@ own.
 """
 
 from collections.abc import Callable
+from dataclasses import replace
 from typing import TypeVar
 
 import torch
@@ -17,6 +18,7 @@ from anabranch.errors import Interrupted, PeerLost
 from anabranch.strategies.shard import Rows, rows_in
 from anabranch.training.prefetching import ASKED, NUMBERS, Prefetched, Prefetcher, X, Y
 from anabranch.training.run import ResolvedRun
+from anabranch.training.weighting import packed
 
 R = TypeVar("R")
 
@@ -32,7 +34,11 @@ def as_they_are(rows: Rows, comm: Communicator) -> Rows:  # noqa: ARG001
 
 def examples(run: ResolvedRun) -> Rows:
     """The training examples of `run`, as an epoch changes them."""
-    return augmented(run.dataset, run.config.data.augmentation, run.seed, ahead=run.spare)
+    dataset = run.dataset
+    if dataset.train.weights is not None:
+        train = packed(dataset.train)
+        dataset = replace(dataset, train=train, test=train, classes=0)  # whose labels are no longer classes
+    return augmented(dataset, run.config.data.augmentation, run.seed, ahead=run.spare)
 
 
 def prefetched(rows: Rows, prefetcher: Prefetcher | None) -> Rows:

@@ -98,7 +98,7 @@ class Divided:
         run, tuning = self._run, self._run.config.finetuning
         with torch.device("meta"):
             outline = run.classifier(cast(DBN, self._outline()))
-        values = classifier_layers(dbn, run.dataset.classes, tuning.finetune_dropout, run.seed)
+        values = classifier_layers(dbn, run.dataset.outputs, tuning.finetune_dropout, run.seed)
         found = self._network(self._room_for(outline), values, FINE_TUNING, cast(ReplicaJournal, journal))
         linear = iter([module for module in found.modules() if isinstance(module, nn.Linear)])
         cells = [cell for cell in found.plan.cells if isinstance(cell.module, nn.Linear)]

@@ -6,13 +6,14 @@ from dataclasses import dataclass
 
 import torch
 from torch import nn
-from torch.nn import functional as F
 
 from anabranch.data.transfer import moved
 from anabranch.errors import DivergedError
 from anabranch.evaluation.judgement import Judgement, judge
-from anabranch.evaluation.measures import CHUNK, classification_error, mean_loss, measured
+from anabranch.evaluation.measures import CHUNK, mean_loss, measured
+from anabranch.evaluation.regression import Regression, regress
 from anabranch.objectives import Loss
+from anabranch.objectives.outputs import LOSSES
 from anabranch.records.progress import Display
 from anabranch.training.run import ResolvedRun
 from anabranch.types import Batch
@@ -39,9 +40,19 @@ class Examination:
         """All that is to be seen of its errors."""
         return judge(network, self._batches(network), self.run.config.model.outputs)
 
-    def error(self, network: nn.Module) -> float:
-        """The part of the examples that it takes for another class."""
-        return classification_error(network, self._batches(network))
+    def regression(self, network: nn.Module) -> Regression | None:
+        """Likewise, if it is one."""
+        scaling = self.run.dataset.targets
+        return regress(network, self._batches(network), scaling) if scaling else None
+
+    def after_epoch(self, network: nn.Module) -> dict[str, float]:
+        """The error of a classifier, and the loss if it is ours and a number; as the record names them."""
+        if self.classifies:
+            judgement = self.judgement(network)
+            found, loss = {"test_error": judgement.error}, judgement.loss
+        else:
+            found, loss = {}, mean_loss(network, LOSSES["linear"], self._batches(network))
+        return found | ({"test_loss": loss} if self.run.parts.loss is None and math.isfinite(loss) else {})
 
     def loss(self, network: nn.Module, loss: Loss) -> dict[str, float | None]:
         """Of a loss that a program gives; None where it cannot take the test examples, for the network is trained."""
@@ -73,7 +84,7 @@ class Examination:
         run, examples = self.run, self.run.dataset.train
         some = torch.split(torch.arange(min(CHUNK, len(examples))), run.training.batch)  # as in training
         batches = _beside(network, (examples.take(rows, run.numerics.weights) for rows in some))
-        own = F.cross_entropy if run.parts.loss is None else run.parts.loss
+        own = LOSSES[run.config.model.outputs] if run.parts.loss is None else run.parts.loss
         if not math.isfinite(mean_loss(network, own, batches)):
             raise DivergedError(f"the loss on the test part is {loss} after training: {DivergedError.remedy}.")
         self.display.say(f"the loss on the test part is {loss}: look there for extreme values, or for missing targets")

@@ -60,6 +60,10 @@ def pooled(comm: Communicator, found: Division, scale: Scale) -> tuple[Division,
     """
     train, test = found.train, found.test
     assert test is not None  # a test fraction was given
+    if found.encoding:
+        raise DataError(
+            "with partitioned each rank would encode words and gaps in its own way: make numbers of them first."
+        )
     traits = {
         "features": train.width,
         "columns": found.columns,
@@ -77,6 +81,10 @@ def pooled(comm: Communicator, found: Division, scale: Scale) -> tuple[Division,
         common = number(names, ["the labels"] * comm.size, found.name)
         train, test = (replace(part, labels=common.parts[comm.rank][part.labels]) for part in (train, test))
         found = replace(found, classes=len(common.names), class_names=common.names)
+    if found.targets and train.labels is not None:
+        amounts = replace(found, train=Examples(found.targets.undone(train.labels)))
+        found = found.with_targets(_scaling(comm, amounts, "standard"))
+        train, test = found.train, found.test or test
     found = replace(found, train=train, test=_gathered(comm, test))
     as_it_is = fit(scale, train, found.kind) if scale == "none" or (scale, found.kind) == ("auto", "given") else None
     if all(gather_all(comm, bool(as_it_is and as_it_is.changes_nothing))) and as_it_is:

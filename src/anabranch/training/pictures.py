@@ -21,13 +21,13 @@ def fitting_network(model: ModelDescription, dataset: Dataset) -> ModelDescripti
     Raises:
         UsageError: it does not fit them, or they are no pictures.
     """
-    if not dataset.classes:
+    if not dataset.outputs:
         raise UsageError(f"a {model.kind} learns from labels, but {dataset.name} has none: give labels.")
     described = model.network
     if described.shape is None:
         described = replace(described, shape=_shape(model, dataset))
     described = (
-        described.fitting(dataset.classes) if model.kind == "cnn" else _named(model.kind, described, dataset.classes)
+        described.fitting(dataset.outputs) if model.kind == "cnn" else _named(model.kind, described, dataset.outputs)
     )
     fitted = replace(model, network=described)
     _check(fitted, dataset)
@@ -81,11 +81,11 @@ def _check(model: ModelDescription, dataset: Dataset) -> None:
             f"{width:,} features: leave the shape out, or say that of the data."
         )
     check_taken(dataset.shape, shape, dataset.name)
-    if outputs != dataset.classes:
+    if outputs != dataset.outputs:
         *below, top = model.network.layers
-        right = replace(model.network, layers=(*below, *[top] * (outputs is None), FullyConnected(dataset.classes)))
+        right = replace(model.network, layers=(*below, *[top] * (outputs is None), FullyConnected(dataset.outputs)))
         found = f"{outputs} outputs" if outputs else f"{top} at its end"
         raise UsageError(
-            f"the model has {found}, but {dataset.name} has {dataset.classes} classes: "
+            f"the model has {found}, but {dataset.name} has {dataset.predicted}: "
             f"use {flag('model')} {replace(model, network=right)}."
         )

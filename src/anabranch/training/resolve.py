@@ -28,6 +28,7 @@ from anabranch.options.settled import chosen_steps, settled
 from anabranch.options.steps import TRIAL, tell_idle
 from anabranch.records.eventfiles import check_tensorboard
 from anabranch.records.progress import Display
+from anabranch.records.trackers import check_tracker
 from anabranch.system.cores import useful_threads
 from anabranch.training import plans
 from anabranch.training.build import fitting_model, outlined
@@ -36,6 +37,7 @@ from anabranch.training.plans import Phase
 from anabranch.training.run import NO_OBJECTS, ResolvedRun, UserObjects
 from anabranch.training.supervise import Supervision
 from anabranch.training.trial import as_taken, try_alone
+from anabranch.training.weighting import weighed
 from anabranch.wording import COLUMNS, wrapped
 
 TAKING_ANY_SIZE = (nn.Embedding, nn.EmbeddingBag, _NormBase, nn.LayerNorm, nn.GroupNorm, nn.RMSNorm)
@@ -62,10 +64,13 @@ def resolve(
     """
     check_ranges(config)
     config, dataset = with_device(config, display.say), dataset.fitting(config.model.description.outputs)
+    config = _with_outputs(config, dataset)
     model = replace(config.model, model=str(fitting_model(config.model.description, dataset, config.run.rules)))
     outline = outlined(parts.build, model, dataset)
     if not config.model.description.layered:
         dataset = as_taken(outline, dataset, FLOAT32)
+    supervised = bool(dataset.outputs and (config.finetuning.finetune_epochs or not isinstance(outline, DBN)))
+    dataset = weighed(dataset, config.data.class_weight, usual_loss=supervised and parts.loss is None)
     gaussian = isinstance(outline, DBN) and outline.layers[0].units == "gaussian"
     pooled = dataset.partitions
     variance = (pooled.variance if pooled else variance_of(dataset.train)) if gaussian else None
@@ -103,11 +108,26 @@ def resolve(
     return replace(run, spare=cores > threads and config.parallel.world != "simulated")
 
 
+def _with_outputs(config: Config, dataset: Dataset) -> Config:
+    """With the linear outputs of a regression, if the data are one."""
+    outputs = config.model.outputs
+    if dataset.targets and outputs != "logistic":
+        return config.changed(outputs="linear")
+    if dataset.targets or config.reading["problem"] == "regression" or outputs == "linear":
+        raise UsageError(
+            f"a regression has {flag('outputs')} linear and its own loss, and needs numbers in arrays or a file: leave "
+            "out what says otherwise."
+        )
+    return config
+
+
 def _checked(config: Config, dataset: Dataset, parts: UserObjects, threads: int, *, layerwise: bool) -> ResolvedRun:
     """The run that `config`, with nothing left open, describes."""
     options, examples, kind = PhaseOptions.of(config.training), dataset.examples, config.model.description.kind
     if config.run.tensorboard:
         check_tensorboard()
+    if config.run.track:
+        check_tracker(config.run.track)
     check_sharding(examples, config.parallel.workers, options.batch)
     _check_accumulated(options, examples // config.parallel.workers)
     training = plans.pretraining(config) if layerwise else plans.training(config)
@@ -115,7 +135,7 @@ def _checked(config: Config, dataset: Dataset, parts: UserObjects, threads: int,
     augmented(dataset, config.data.augmentation, config.training.seed)  # refuses what are no pictures
     if kind == "dbn" and config.model.units == "bernoulli":
         check_unit_interval(dataset.train, dataset.name)
-    labelled = config.finetuning.finetune_epochs and dataset.classes
+    labelled = config.finetuning.finetune_epochs and dataset.outputs
     finetuning = _finetuning(config, examples) if layerwise and labelled else None
     if finetuning is None and (chosen := config.finetuning.finetune_strategy):
         raise UsageError(

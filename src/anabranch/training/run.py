@@ -164,7 +164,7 @@ class ResolvedRun:
 
     def classifier(self, dbn: DBN) -> nn.Sequential:
         """What `dbn` is fine-tuned as."""
-        return with_classes(dbn, self.dataset.classes, self.config.finetuning.finetune_dropout, self.seed)
+        return with_classes(dbn, self.dataset.outputs, self.config.finetuning.finetune_dropout, self.seed)
 
     def written_to(self, folder: Path) -> "ResolvedRun":
         """With its results there."""

@@ -5,19 +5,18 @@ Stoianov & Zorzi 2012 did.
 """
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 
 import torch
 from torch import nn
-from torch.nn import functional as F
 
 from anabranch.comm.base import Communicator
 from anabranch.data import Examples
 from anabranch.data.transfer import moved
 from anabranch.evaluation.measures import CHUNK, mean_loss, squared_output_error
 from anabranch.objectives import Accumulated, Loss, Outputs, Precision, back_propagation
-from anabranch.objectives.outputs import logistic_loss
+from anabranch.objectives.outputs import LOSSES, weighted_loss
 from anabranch.seeding import derive_seed
 from anabranch.split.network import SplitNetwork
 from anabranch.strategies import Journal, Shard, Staged, Stopping, Strategy, Task, as_it_is, carry_out
@@ -59,6 +58,10 @@ class Supervision:
     keep_best: bool = False
     accumulate: int = 1
     watch: Watch | None = None
+
+    def weighted(self) -> "Supervision":
+        """For labels `with_weights`: the criterion watches the weighted loss."""
+        return replace(self, loss=partial(weighted_loss, self.outputs), by_error=False, watch=None)
 
 
 def supervise(
@@ -125,8 +128,7 @@ def _validation_loss(network: nn.Module, plan: Supervision, examples: Examples, 
     rows = torch.arange(count) if alone else torch.arange(shard.rank, count, shard.size)
     if not len(rows) or (alone and shard.rank):
         return 0.0, 0
-    usual = logistic_loss if plan.outputs == "logistic" else F.cross_entropy
-    own = usual if plan.loss is None else plan.loss  # a module with a length may count as false
+    own = LOSSES[plan.outputs] if plan.loss is None else plan.loss  # a module with a length may count as false
     device = next(network.parameters()).device
     batches = (moved(examples.take(part, shard.dtype), device) for part in torch.split(rows, CHUNK))
     return mean_loss(network, own, batches) * len(rows), len(rows)

@@ -25,6 +25,7 @@ from anabranch.records.journal import RunJournal
 from anabranch.records.progress import Display
 from anabranch.records.record import Record
 from anabranch.records.summary import describe_ranks, write_results
+from anabranch.records.trackers import TimeLimit, Tracker
 from anabranch.split.network import SplitNetwork
 from anabranch.strategies import Hosting, Shard, Staged, Strategy, as_it_is
 from anabranch.strategies.shard import Rows
@@ -43,6 +44,7 @@ from anabranch.training.replica import ModelReplica, Undivided
 from anabranch.training.run import ResolvedRun, living, on_first, serving
 from anabranch.training.speed import with_speeds, works
 from anabranch.training.supervise import Supervision, supervise
+from anabranch.training.weighting import packed
 from anabranch.wording import memory_text
 
 
@@ -152,15 +154,22 @@ class Trainer:
         """Evaluate what was learnt since `began`, write the results, and return their summary."""
         run, parts, tests = self.resolved, self.resolved.parts, self._examination
         judgement = tests.judgement(network) if network is not None and tests.classifies else None
+        regression = None if network is None else tests.regression(network)
         lost = {} if network is None or parts.loss is None else tests.loss(network, parts.loss)
         if network is not None:
-            found = judgement.loss if judgement is not None else None
+            found = judgement.loss if judgement else float(regression.predictions.sum()) if regression else None
             tests.check_finite(network, lost["test_loss"] if lost else found)
         self._bring_home(model, network)
         if self.folder:
             sampled = run.config.training.pretraining == "contrastive"
             write_gallery(
-                self.folder.path, run.dataset, model, judgement, run.numerics.weights, run.seed, sampled=sampled
+                self.folder.path,
+                run.dataset,
+                model,
+                judgement or regression,
+                run.numerics.weights,
+                run.seed,
+                sampled=sampled,
             )
         error = judgement.error if judgement else None
         if judgement and judgement.no_better and len(run.dataset.train) >= TRIAL:
@@ -183,6 +192,7 @@ class Trainer:
             earlier,
             run.dataset.preparation,
             tests.metrics(network) if network is not None else None,
+            {"regression": regression.scores} if regression else {"auc": judgement.auc} if judgement else {},
         )
         return summary | lost
 
@@ -197,8 +207,16 @@ class Trainer:
 
     def _records(self) -> list[Record]:
         """What rank 0 tells the course to, beside the record itself."""
-        drawn = self.resolved.config.run.tensorboard and self.folder
-        return [*self.resolved.parts.records, *([EventFiles(drawn.events, drawn.steps)] if drawn else [])]
+        run, options = self.resolved, self.resolved.config.run
+        records = list(run.parts.records)
+        if options.tensorboard and self.folder:
+            records.append(EventFiles(self.folder.events, self.folder.steps))
+        if options.track:
+            records.append(Tracker(options.track, run.config))
+        if options.max_seconds is not None:
+            tasks = len(run.model.sizes) - 1 + bool(run.finetuning) if run.model.kind == "dbn" else 1
+            records.append(TimeLimit(options.max_seconds / tasks))
+        return records
 
     def _share_buffers(self, network: nn.Module | None, own: ModelReplica, journal: RunJournal) -> None:
         """Give everybody the buffers (running statistics) of the first worker: those of a server saw no examples."""
@@ -252,14 +270,19 @@ class Trainer:
         """Back-propagation, with the test error after each epoch where that is asked for."""
         if self.watched:
             whole, tests = own.whole(network), self._examination
-            journal.test_error = partial(tests.error, whole) if tests.classifies else None
+            journal.test = (
+                partial(tests.after_epoch, whole) if tests.classifies or self.resolved.dataset.targets else None
+            )
             journal.metrics = partial(tests.metrics, whole) if self.resolved.parts.metrics else None
             journal.pausing = _pausing(plan.strategy, comm)
         if phase.entry.parts is not None and isinstance(network, SplitNetwork) and comm.rank == network.comm.rank == 0:
             self._tell_copies(network)
         plan = replace(plan, loss=self.resolved.parts.loss, watch=self._watch(name, phase))
+        dataset = self.resolved.dataset
         if name == TRAINING:
-            plan = replace(plan, validation=self.resolved.dataset.validation)
+            plan = replace(plan, validation=dataset.validation and packed(dataset.validation))
+        if dataset.train.weights is not None:
+            plan = plan.weighted()
         kept = supervise(network, self._shard(comm, phase), plan, comm, journal, name, self.staged)
         own.gather(network, journal)
         if kept is not None:

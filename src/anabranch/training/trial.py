@@ -62,6 +62,9 @@ def try_out(
         with untouched(module):  # which the loss may call
             values = [_try_loss(loss, output, batch.y, f"{name}'s output {shape}") for _ in range(2)]
         _check_trained(name, values, module, original, sharing)
+    elif dataset.targets:
+        if outputs != dataset.outputs:
+            raise UsageError(f"{name} gives {shape}, but {dataset.name} has {dataset.predicted}: give each an output.")
     elif not dataset.classes:
         raise UsageError(f"{dataset.name} has targets of a regression, and {name} no loss for them: give one.")
     elif not classifies:

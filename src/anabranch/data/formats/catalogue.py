@@ -13,7 +13,7 @@ from anabranch.data.formats.arrays.hdf5 import read_hdf5
 from anabranch.data.formats.arrays.matlab import read_mat
 from anabranch.data.formats.arrays.numpy_files import read_npy, read_npz
 from anabranch.data.formats.arrays.torch_files import read_safetensors, read_torch
-from anabranch.data.formats.content import Content, Header, Learnt, Reader, TableReader
+from anabranch.data.formats.content import Content, Header, Reader, Schema, TableReader
 from anabranch.data.formats.pictures.cifar import is_cifar, read_cifar_file
 from anabranch.data.formats.pictures.folder import read_folder
 from anabranch.data.formats.pictures.idx import read_idx_file
@@ -50,9 +50,9 @@ REFUSED: dict[str, str] = {
 def _table(module: str, name: str) -> TableReader:
     """A reader of tables, imported with its first use: pandas takes as long as all else together."""
 
-    def read(path: Path, labels: str | None = None, learnt: Learnt | None = None, /) -> Content:
+    def read(path: Path, labels: str | None = None, schema: Schema | None = None, /) -> Content:
         reader = getattr(import_module(f"anabranch.data.formats.tables.{module}"), name)
-        found: Content = reader(path, labels) if learnt is None else reader(path, labels, learnt)
+        found: Content = reader(path, labels) if schema is None else reader(path, labels, schema)
         return found
 
     return read
@@ -78,9 +78,9 @@ PACKED = (".gz", ".bz2", ".xz", ".zip")  # of text; what else is compressed, its
 
 
 def content_of(
-    path: Path, labels: str | None, learnt: Learnt | None = None, *, former: bool = False, header: Header | None = None
+    path: Path, labels: str | None, schema: Schema | None = None, *, former: bool = False, header: Header | None = None
 ) -> Content:
-    """What a file or folder holds; `labels` as of `Reader`, `learnt` as of `TableReader`.
+    """What a file or folder holds; `labels` as of `Reader`, `schema` as of `TableReader`.
 
     A `former` run has its tables of text read as then. `header` says whether such a table has names.
 
@@ -92,7 +92,7 @@ def content_of(
         if path.is_dir() or (ending(path) in FORMATS and ending(path) not in OF_TEXT):
             raise UsageError(f"{flag('header')} is for tables of text, which {path} is not: leave it out.")
         told: TableReader = import_module("anabranch.data.formats.tables.delimited").with_header(header)
-        return told(path, labels, learnt)
+        return told(path, labels, schema)
     if path.is_dir():
         if (marker := next((name for name in REFUSED if (path / name).is_file()), None)) is not None:
             raise UsageError(REFUSED[marker].format(path=path, name=str(path)))
@@ -100,9 +100,9 @@ def content_of(
     if not os.access(path, os.R_OK):
         raise UsageError(f"{path} cannot be read: check its permissions.")
     if former and ending(path) in OF_TEXT:
-        return _table("former", "read_table")(path, labels, learnt)
-    if learnt is not None and ending(path) in NAMED:
-        return NAMED[ending(path)](path, labels, learnt)
+        return _table("former", "read_table")(path, labels, schema)
+    if schema is not None and ending(path) in NAMED:
+        return NAMED[ending(path)](path, labels, schema)
     reader = FORMATS.get(ending(path)) or _by_content(path)
     if reader is not None:
         return reader(path, labels)

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal, Protocol
 
+from anabranch.data.encoding import Encoding, Words
 from anabranch.data.origin import Origin
 from anabranch.data.tensors import Array
 
@@ -32,6 +33,8 @@ class Content:
         origin: where each of the examples `x` is stored, if that is told otherwise than by their order.
         origin_test: likewise, of `x_test`.
         notes: sentences about what was found and not used, and about what was decided for the user.
+        words: where `x` has gaps (NaN), or words by their numbers, these words; None where it has neither.
+        weights: [n], of the examples `x`.
     """
 
     x: Array
@@ -45,19 +48,29 @@ class Content:
     origin: Origin | None = None
     origin_test: Origin | None = None
     notes: tuple[str, ...] = ()
+    words: Words | None = None
+    weights: Array | None = None
 
 
 @dataclass(frozen=True)
-class Learnt:
-    """The columns of a table from which a run has learnt.
+class Schema:
+    """What is known of a table's columns before it is read: from a run that has learnt from such, or from options.
 
     Attributes:
-        columns: names of the features, in their order.
+        columns: names of the features, in their order; empty where any will do.
         label_column: as of `Content`; None where the run has not noted it.
+        encoding: how the run has encoded them; empty: it takes no words and gaps. None: that is yet to be decided.
+        ignored: columns that are no features, named as labels are.
+        weights: the column with the weight of each row.
+        width: how many features there are, where labels are only to be shown, as they are written; else None.
     """
 
-    columns: tuple[str, ...]
+    columns: tuple[str, ...] = ()
     label_column: str | None = None
+    encoding: Encoding | None = ()
+    ignored: tuple[str, ...] = ()
+    weights: str | None = None
+    width: int | None = None
 
 
 class Reader(Protocol):
@@ -76,8 +89,8 @@ class Reader(Protocol):
 class TableReader(Protocol):
     """Reads tables, whose columns may have names."""
 
-    def __call__(self, path: Path, labels: str | None = None, learnt: Learnt | None = None, /) -> Content:
-        """As `Reader`; with what a run has `learnt` from, its columns are found by their names."""
+    def __call__(self, path: Path, labels: str | None = None, schema: Schema | None = None, /) -> Content:
+        """As `Reader`; with the `schema` of a run, its columns are found by their names."""
         ...
 
 

@@ -1,6 +1,7 @@
 """Data as a Python program has them: arrays, tensors, data sets of PyTorch, or of ours, or their names."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -11,16 +12,18 @@ from torch.utils.data import Dataset as TorchDataset
 
 from anabranch.data.dataset import Dataset
 from anabranch.data.division import Pool, assemble
-from anabranch.data.formats.content import Content, Header
+from anabranch.data.formats.content import Content, Header, Schema
 from anabranch.data.lazy.asked import Unread
 from anabranch.data.lazy.items import Items
 from anabranch.data.lazy.stream import Stream
-from anabranch.data.parts import from_arrays, from_content
+from anabranch.data.parts import Parts, from_arrays, from_content
 from anabranch.data.program.found import of_pair, of_torch
+from anabranch.data.program.frames import features_of, is_frame, is_table, table_content
 from anabranch.data.program.limits import beside, check_limits
 from anabranch.data.program.loader import taken_from
 from anabranch.data.scaling import Scale
 from anabranch.data.sources import TODAY, Manner, Rules, read
+from anabranch.data.targets import Problem, is_regression, weight_tensor
 from anabranch.data.tensors import Array
 from anabranch.errors import UsageError
 
@@ -50,6 +53,11 @@ def as_dataset(
     dtype: torch.dtype = torch.float32,
     as_pictures: Callable[[Array], bool] | None = None,
     pool: Pool | None = None,
+    problem: Problem | None = "classification",
+    ignore: Sequence[str] = (),
+    sample_weight: str | None = None,
+    subsample: float = 1.0,
+    weights: object = None,
 ) -> tuple[Dataset, Shape | None]:
     """A data set, and the shape of one example where that is no row: ours are rows [features].
 
@@ -73,12 +81,30 @@ def as_dataset(
         as_pictures: whether the module wants whole numbers scaled as those of pictures are, by their largest; unless
             given it does not, for they may be the words of an embedding.
         pool: as for `assemble`.
+        problem: as for `load`.
+        ignore: as for `load`.
+        sample_weight: as for `load`.
+        subsample: as for `load`.
+        weights: of the examples of `data`, as numbers.
 
     Raises:
         UsageError: what cannot be data, or does not go together.
         DataError: their content does not fit together.
     """
-    make = partial(assemble, seed=seed, test_fraction=test_fraction, regression=regression, dtype=dtype, pool=pool)
+
+    def make(name: str, parts: Parts, scale: Scale) -> Dataset:
+        if weights is not None:
+            parts = replace(parts, train=replace(parts.train, weights=weight_tensor(weights, len(parts.train))))
+        split = partial(assemble, seed=seed, test_fraction=test_fraction, subsample=subsample)
+        return split(name, parts, scale=scale, regression=regression, dtype=dtype, pool=pool)
+
+    schema = Schema(encoding=None, ignored=tuple(ignore), weights=sample_weight)
+    if is_table(data, schema):
+        content = table_content(data, test, labels, schema)
+        parts = from_content(content, "the table", regression=regression, own_numbers=own_module, problem=problem)
+        return make("the table", parts, scale), None
+    if (ignore or sample_weight) and not isinstance(data, str):
+        raise UsageError("only tables have columns to name: give a data frame, or a file.")
     if isinstance(data, str | Dataset):
         if test is not None:
             raise UsageError("test goes with arrays or a data set of PyTorch: a named one, or ours, has its own.")
@@ -88,8 +114,10 @@ def as_dataset(
                     "an anabranch.Dataset is scaled and numbered by its own examples, and the other ranks' by theirs: "
                     "with partitioned give a path, or arrays."
                 )
+            if weights is not None or subsample != 1 or (problem == "regression" and not data.targets):
+                raise UsageError("an anabranch.Dataset is ready: give problem, sample_weight and subsample to load.")
             return data, None
-        manner = Manner(labels=labels, header=header, regression=regression, own_module=own_module, rules=rules)
+        manner = Manner(labels, None, None, schema, regression, own_module, rules, header, problem)
         parts = read(data, manner)
         return make(data, parts, scale=scale), None
     for name, value in (("labels", labels), ("header", header)):
@@ -103,7 +131,13 @@ def as_dataset(
         x, y = beside(x, y, x_test)
         x_test, y_test = beside(x_test, y_test, x)
     scale = check_limits(x, scale, own_module=own_module, tested=test is not None, regression=regression)
-    if not regression and y is not None and y.dtype.kind == "f" and np.any(np.isfinite(y) & (y != np.round(y))):
+    regressed = not (regression or isinstance(x, Unread)) and is_regression(y, problem, "the data")
+    if (
+        not (regression or regressed)
+        and y is not None
+        and y.dtype.kind == "f"
+        and np.any(np.isfinite(y) & (y != np.round(y)))
+    ):
         raise UsageError(
             "the targets are no whole numbers, which classes are: for a regression, give a loss, such as "
             "torch.nn.functional.mse_loss."
@@ -111,10 +145,14 @@ def as_dataset(
     if own_module and rules != 1 and scale == "auto" and x.dtype.kind in "iu" and x.dtype.itemsize >= _WORDS:
         scale = "auto" if rules == TODAY and as_pictures and as_pictures(x) else "none"
     words = own_module and y is not None and y.dtype.kind in "OSU" and not isinstance(x, Unread)
-    if regression or rules == 1 or (own_module and not words):
+    if regressed:
+        parts = from_content(Content(x, y, x_test, y_test), "the data", given=own_module, problem="regression")
+    elif regression or rules == 1 or (own_module and not words):
         parts = from_arrays(x, y, x_test, y_test, "the data", regression=regression)
     else:
         parts = from_content(Content(x, y, x_test, y_test), "the data", given=own_module, own_numbers=own_module)
+    if is_frame(frame := features_of(data)) and all(isinstance(name, str) for name in frame):
+        parts = replace(parts, columns=tuple(frame))
     shape = tuple(x.shape[1:]) if x.ndim > 2 else None
     return make("the data", parts, scale=scale), shape
 

@@ -1,9 +1,10 @@
 """Tables of text: `.csv`, `.tsv`, `.txt`, `.data` and their like, as people, spreadsheets and programs save them."""
 
+from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import replace
-from functools import partial
+from functools import cache, partial
 from itertools import chain
 from pathlib import Path
 from typing import IO, Any
@@ -11,7 +12,8 @@ from typing import IO, Any
 import numpy as np
 import pandas as pd
 
-from anabranch.data.formats.content import Content, Header, Learnt, TableReader
+from anabranch.data.formats.content import Content, Header, Schema, TableReader
+from anabranch.data.formats.tables import roles
 from anabranch.data.formats.tables.detection import detect
 from anabranch.data.formats.tables.label_file import content
 from anabranch.data.formats.tables.layout import TableLayout, lines_of, records, trimmed
@@ -36,7 +38,7 @@ _EXACT: dict[str, Any] = (
 def read_table(
     path: Path,
     labels: str | None = None,
-    learnt: Learnt | None = None,
+    schema: Schema | None = None,
     /,
     detect: Callable[[str], TableLayout] = detect,
 ) -> Content:
@@ -56,7 +58,7 @@ def read_table(
         for encoding in _encodings(marked):
             try:
                 written = _Written(path, encoding, detect)
-                found = content(written.table(), labels, learnt, _opened)
+                found = content(written.table(), labels, schema, _opened)
             except UnicodeDecodeError:
                 continue
             origin = Origin("line", written.lines(len(found.x)))
@@ -64,6 +66,26 @@ def read_table(
             return _with_doubts(found, path, encoding) if encoding in LEGACY else found
     name = marked.removesuffix("-sig").upper()
     raise DataError(f"{path} is marked as {name}, and has other letters too: save it again as UTF-8.")
+
+
+def read_in_parts(path: Path, labels: str | None, schema: Schema, header: Header | None = None) -> Iterator[Content]:
+    """As `read_table`, some megabytes at a time, for a `schema` that leaves nothing to be decided by all rows."""
+    with reading(path):
+        written = _Written(path, _encoding(path), partial(detect, header=header))
+        for table, lines in written.parts():
+            found = roles.content(table, labels, schema)
+            yield replace(found, notes=(*written.notes, *found.notes), origin=Origin("line", lines))
+
+
+def _encoding(path: Path) -> str:
+    """The first in which all of the file can be read."""
+    with uncompressed(path) as file:
+        marked = encoding_of(file, path)
+    for encoding in _encodings(marked):
+        with suppress(UnicodeDecodeError), uncompressed(path) as file:
+            deque(blocks(file, encoding, path), 0)
+            return encoding
+    raise DataError(f"{path} has letters of several encodings: save it again as UTF-8.")
 
 
 def with_header(header: Header) -> TableReader:
@@ -78,12 +100,7 @@ def _encodings(marked: str) -> tuple[str, ...]:
 def _opened(path: Path) -> Table:
     """Another table of text."""
     with reading(path):
-        with uncompressed(path) as file:
-            marked = encoding_of(file, path)
-        for encoding in _encodings(marked):
-            with suppress(UnicodeDecodeError):
-                return _Written(path, encoding, detect).table()
-    raise DataError(f"{path} has letters of several encodings: save it again as UTF-8.")
+        return _Written(path, _encoding(path), detect).table()
 
 
 def _with_doubts(found: Content, path: Path, encoding: str) -> Content:
@@ -162,10 +179,10 @@ class _Written:
             told.append(f"passed over {counted(len(self._passed), 'line')} without a row, such as '{self._passed[0]}'")
         return tuple(f"{self._path}: {note}." for note in told)
 
-    def _body(self, file: IO[bytes]) -> Iterator[str]:
+    def _body(self, file: IO[bytes], starts: list[int] | None = None) -> Iterator[str]:
         """The rows below the header."""
         passed = list(self._layout.titles)
-        below = self._layout.rows_of(self._below(file), passed)
+        below = self._layout.rows_of(self._below(file), passed, starts)
         last = next(below, "")
         for block in below:
             yield last
@@ -202,13 +219,30 @@ class _Written:
         mixed = [at for at, found in enumerate(zip(*kinds, strict=True)) if len(set(found)) > 1]
         if mixed:  # words below numbers: these must stay as they were written
             frames = list(self._parsed({"dtype": dict.fromkeys(mixed, str)}))
-        return Table(self._path, frames, layout.names, self.place, "," if layout.decimal == "," else None)
+        return Table(self._path, frames, layout.names, self.place, self._decimal, partial(self.place, None))
 
-    def _parsed(self, options: dict[str, Any]) -> Iterator[pd.DataFrame]:
+    def parts(self) -> Iterator[tuple[Table, Array]]:
+        """As `table`, piece by piece, with the line of each row."""
+        self.place(0)
+        starts, check_rows = list[int](), cache(partial(self.place, None))
+        for frame in self._parsed({}, starts):
+            first, lines = int(frame.index[0]) if len(frame) else 0, np.array(starts[: len(frame)])
+            del starts[: len(frame)]
+
+            def place(row: int, first: int = first) -> str:
+                return self.place(first + row)
+
+            yield Table(self._path, [frame], self._layout.names, place, self._decimal, check_rows), lines
+
+    @property
+    def _decimal(self) -> str | None:
+        return "," if self._layout.decimal == "," else None
+
+    def _parsed(self, options: dict[str, Any], starts: list[int] | None = None) -> Iterator[pd.DataFrame]:
         layout = self._layout
         size = self._path.stat().st_size
         with uncompressed(self._path) as file:
-            feed = _Feed(self._counted(self._body(file)))
+            feed = _Feed(self._counted(self._body(file, starts)))
             try:
                 pieces = pd.read_csv(
                     feed,

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path
 
-from anabranch.data.formats.content import Content, Learnt
+from anabranch.data.formats.content import Content, Schema
 from anabranch.data.formats.tables import delimited
 from anabranch.data.formats.tables.header import counts_columns
 from anabranch.data.formats.tables.layout import BLANKS, TableLayout, lines_of, records, trimmed
@@ -24,16 +24,16 @@ _ATTRIBUTE = re.compile(r"@attribute\s+(?:'([^']*)'|\"([^\"]*)\"|([^\s{]+))", re
 _ENOUGH = 200  # rows that are looked at
 
 
-def read_table(path: Path, labels: str | None = None, learnt: Learnt | None = None, /) -> Content:
+def read_table(path: Path, labels: str | None = None, schema: Schema | None = None, /) -> Content:
     """As `delimited.read_table`."""
-    return delimited.read_table(path, labels, learnt, detect=detect)
+    return delimited.read_table(path, labels, schema, detect=detect)
 
 
 @dataclass(frozen=True)
 class _FormerLayout(TableLayout):
     """One whose comments are known by their first sign alone."""
 
-    def rows_of(self, blocks: Iterable[str], passed: list[str]) -> Iterator[str]:  # noqa: ARG002 - nobody was told
+    def rows_of(self, blocks: Iterable[str], passed: list[str], starts: object = None) -> Iterator[str]:  # noqa: ARG002
         return (_without_comments(block, self.separator) for block in blocks)
 
     def without_footer(self, block: str) -> tuple[str, list[str]]:

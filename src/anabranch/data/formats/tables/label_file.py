@@ -10,7 +10,7 @@ import numpy as np
 from anabranch.data.formats.arrays.choice import NO_LABELS
 from anabranch.data.formats.arrays.sidecars import labels_beside
 from anabranch.data.formats.arrays.stored import Stored
-from anabranch.data.formats.content import Content, Learnt, is_earlier
+from anabranch.data.formats.content import Content, Schema, is_earlier
 from anabranch.data.formats.tables import roles
 from anabranch.data.formats.tables.table import Table
 from anabranch.data.tensors import Array
@@ -19,7 +19,7 @@ from anabranch.errors import AnabranchError, DataError
 Opener = Callable[[Path], Table]
 
 
-def content(table: Table, labels: str | None, learnt: Learnt | None, opened: Opener) -> Content:
+def content(table: Table, labels: str | None, schema: Schema | None, opened: Opener) -> Content:
     """As `roles.content`; but where the labels are in another file, all columns of `table` are features.
 
     That is the file that `labels` names, or, beside a table without labels of its own, one with a usual name and as
@@ -29,14 +29,14 @@ def content(table: Table, labels: str | None, learnt: Learnt | None, opened: Ope
         DataError, UsageError: as `roles.content`; or the two files number their rows otherwise.
     """
     opened, notes = cache(opened), list[str]()
-    file = _file(table, labels, learnt, opened, notes)
+    file = _file(table, labels, schema, opened, notes)
     y = None if file is None else _labels(opened(file), table)
     if file is not None and labels is None:
         use, why = ("used", " as its labels") if y is not None else ("not used", ", which has several columns")
         notes.append(f"{use} beside {table.path}: {file.name}{why}.")
     elif file is not None and y is None:
         raise DataError(f"{file} has several columns: leave that of the labels of {table.path} alone.")
-    found = roles.content(table, labels if y is None else NO_LABELS, learnt)
+    found = roles.content(table, labels if y is None else NO_LABELS, schema)
     return replace(found, y=found.y if y is None else y, notes=(*found.notes, *notes))
 
 
@@ -54,12 +54,12 @@ def _labels(other: Table, table: Table) -> Array | None:
     return other.values(next(at for at in other.columns if at not in others))
 
 
-def _file(table: Table, labels: str | None, learnt: Learnt | None, opened: Opener, notes: list[str]) -> Path | None:
+def _file(table: Table, labels: str | None, schema: Schema | None, opened: Opener, notes: list[str]) -> Path | None:
     """The file of the labels, if they are in one of their own."""
     if labels is not None:
         file = table.path.parent / labels
         return file if file.is_file() and labels not in (table.names or ()) else None
-    if is_earlier() or (learnt is not None and learnt.label_column) or roles.has_labels(table):
+    if is_earlier() or (schema is not None and (schema.label_column or schema.width)) or roles.has_labels(table):
         return None
 
     def header(path: Path) -> Stored:

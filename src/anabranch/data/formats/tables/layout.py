@@ -65,22 +65,27 @@ class TableLayout:
         cells = next(records([line], self.separator, self.quote), (0, []))[1]
         return not cells or self.is_comment(cells)
 
-    def rows_of(self, blocks: Iterable[str], passed: list[str]) -> Iterator[str]:
+    def rows_of(self, blocks: Iterable[str], passed: list[str], starts: list[int] | None = None) -> Iterator[str]:
         """Whole lines, of which those that hold no row are empty now; within a cell of several lines all stay.
 
-        `passed` gets the comments among them.
+        `passed` gets the comments among them, and `starts` the line in which each row begins, counted from 1.
         """
         begins = {"#", "%", "/", "@", " ", "\t", self.quote, self.separator}  # most lines are not looked at any further
         parting = self.separator if self.separator == BLANKS else re.escape(self.separator)
         opening, inside = re.compile(rf"(?:^|{parting}) *{self.quote}"), False
+        first = self.before + 1
         for block in blocks:
             lines = block.split("\n")
             for at, line in enumerate(lines):
                 if not inside and line[:1] in begins and self.is_idle(line):
                     passed += [line.strip()] if COMMENT.match(line.lstrip()) else []
                     lines[at] = ""
-                elif self.quote in line and line.count(self.quote) % 2:
+                    continue
+                if starts is not None and line and not inside:
+                    starts.append(first + at)
+                if self.quote in line and line.count(self.quote) % 2:
                     inside = not inside and bool(opening.search(line))
+            first += len(lines) - 1
             yield "\n".join(lines)
 
     def without_footer(self, block: str) -> tuple[str, list[str]]:

@@ -7,14 +7,14 @@ from typing import Any
 
 import pandas as pd
 
-from anabranch.data.formats.content import Content, Learnt
+from anabranch.data.formats.content import Content, Schema
 from anabranch.data.formats.tables.label_file import content
 from anabranch.data.formats.tables.table import Table, shrunk
 from anabranch.data.formats.tables.text import reading
 from anabranch.errors import DataError, UsageError
 
 
-def read_parquet(path: Path, labels: str | None = None, learnt: Learnt | None = None, /) -> Content:
+def read_parquet(path: Path, labels: str | None = None, schema: Schema | None = None, /) -> Content:
     """Features and labels of a table; `beside.content` says where they are.
 
     Raises:
@@ -22,7 +22,7 @@ def read_parquet(path: Path, labels: str | None = None, learnt: Learnt | None = 
         UsageError: pyarrow is not installed, the file cannot be read, or it is not clear which column holds the labels.
     """
     index = list[str]()
-    found = content(_opened(path, labels, index), labels, learnt, _opened)
+    found = content(_opened(path, labels, index), labels, schema, _opened)
     notes = [
         f"{path} has '{name}' as the index of its rows, which is left out: save table.reset_index() if it is a feature."
         for name in index

@@ -4,11 +4,12 @@ import difflib
 import re
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import replace
 
 import numpy as np
 import pandas as pd
 
-from anabranch.data.formats.content import Content, Learnt
+from anabranch.data.formats.content import Content, Schema
 from anabranch.data.formats.tables.numerals import is_date
 from anabranch.data.formats.tables.table import Table
 from anabranch.data.spelling import places
@@ -31,7 +32,7 @@ _LISTED = 12
 _NO_VALUE = (-99, -999, -9999, -99999)
 
 
-def content(table: Table, labels: str | None, learnt: Learnt | None = None) -> Content:
+def content(table: Table, labels: str | None, schema: Schema | None = None) -> Content:
     """Features and labels of a table.
 
     The labels are the column that `labels` names: by its name, as `first` or `last`, or by its number from 1; `none`
@@ -45,7 +46,7 @@ def content(table: Table, labels: str | None, learnt: Learnt | None = None) -> C
     Columns that only number the rows are left out, and so are those with a date for each row, and those that say the
     same as the labels.
 
-    With what a run has `learnt` from, these columns are taken by their names, and no others; where all names are
+    With the `schema` of a run, these columns are taken by their names, and no others; where all names are
     others, columns are found as above.
 
     Raises:
@@ -54,8 +55,11 @@ def content(table: Table, labels: str | None, learnt: Learnt | None = None) -> C
     """
     if not len(table) or not table.columns:
         raise DataError(f"{table.path} has no rows of values: save the table again.")
-    if learnt is not None and any(place is not None for place in places(learnt.columns, table.names or [])):
-        return _as_learnt(table, labels, learnt)
+    known = schema or Schema()
+    if any(place is not None for place in places(known.columns, table.names or [])):
+        return _as_learnt(table, labels, known)
+    if len(table.columns) == known.width:
+        return _content(table, None, None, table.columns, _in_order(table, table.columns, known), known)
     if len(table.columns) == 1 and labels is None:
         raise DataError(
             f"{table.path} has a single column, {table.called(table.columns[0])}: a table has features beside its "
@@ -66,9 +70,11 @@ def content(table: Table, labels: str | None, learnt: Learnt | None = None) -> C
     filled = set(table.columns)
     if empty := [at for at, name in enumerate(table.names or []) if name and at not in filled]:
         notes.append(f"{_list(table, empty)} of {table.path} is empty, and left out")
-    columns = _telling(table, chosen, notes)
+    weights = None if known.weights is None else _named(table, known.weights, "sample_weight")
+    ignored = {weights, *(_named(table, name, "ignore") for name in known.ignored)}
+    columns = _telling(table, chosen, ignored, notes)
     if labels is None:
-        chosen, why = _guessed(table, columns)
+        chosen, why = _guessed(table, columns, plain=known.encoding == ())
         notes += [why] if why else []
     if chosen is None:
         y = None
@@ -82,17 +88,27 @@ def content(table: Table, labels: str | None, learnt: Learnt | None = None) -> C
     if alike and len(table) > 1:
         notes.append(f"{_list(table, alike)} of {table.path} has the same word in every row, and is left out")
         columns = [at for at in columns if at not in alike]
+    if known.encoding != () and (unique := [at for at in columns if _names_rows(table, at)]):
+        notes.append(f"{_list(table, unique)} of {table.path} has another text in most rows, and is left out")
+        columns = [at for at in columns if at not in unique]
     if not columns:
         raise DataError(f"{table.path} has no column of features beside {_list(table, table.columns)}: add some.")
-    if learnt is not None and table.names and len(columns) == len(learnt.columns):  # else refused for their number
-        notes.append(
-            f"{table.path} calls its columns otherwise than the data from which the run has learnt: they are taken in "
-            f"their order, '{table.names[columns[0]]}' for '{learnt.columns[0]}', and so on"
-        )
-    return _content(table, chosen, y, columns, notes)
+    weighted = None if weights is None else table.values(weights)
+    found = _content(table, chosen, y, columns, notes + _in_order(table, columns, known), known)
+    return replace(found, weights=weighted)
 
 
-def _as_learnt(table: Table, labels: str | None, learnt: Learnt) -> Content:
+def _in_order(table: Table, columns: list[int], schema: Schema) -> list[str]:
+    """A note where names do not match; columns of another number are refused for that."""
+    if not table.names or len(columns) != len(schema.columns):
+        return []
+    return [
+        f"{table.path} calls its columns otherwise than the data from which the run has learnt: they are taken in "
+        f"their order, '{table.names[columns[0]]}' for '{schema.columns[0]}', and so on"
+    ]
+
+
+def _as_learnt(table: Table, labels: str | None, schema: Schema) -> Content:
     """The columns from which a run has learnt, by their names, and its labels, if they are there.
 
     Raises:
@@ -100,21 +116,27 @@ def _as_learnt(table: Table, labels: str | None, learnt: Learnt) -> Content:
         UsageError: there is no column `labels`.
     """
     names = table.names or []
-    found = places(learnt.columns, names)
-    for at, name in zip(found, learnt.columns, strict=True):
-        if at not in table.columns:
+    found = places(schema.columns, names)
+    for at, name in zip(found, schema.columns, strict=True):
+        if at is None or not (schema.encoding or at in table.columns):
             lacks, remedy = ("column", "add it") if at is None else ("value in column", "fill it in")
             raise DataError(f"{table.path} has no {lacks} '{name}', from which the run has learnt: {remedy}.")
     columns = [at for at in found if at is not None]
     others = [at for at in table.columns if at not in set(columns)]
-    chosen, why = _labels_learnt(table, others, learnt.label_column) if labels is None else (_named(table, labels), "")
+    if labels is None or schema.width is not None:
+        chosen, why = _labels_learnt(table, others, schema.label_column)
+    else:
+        chosen, why = _named(table, labels), ""
     notes = [why] if why else []
     if further := [at for at in others if at != chosen]:
         more = f" and {len(further) - _LISTED} more" if len(further) > _LISTED else ""
         notes.append(
             f"{_list(table, further[:_LISTED])}{more} of {table.path} is left out, for the run has not learnt from it"
         )
-    return _content(table, chosen, None if chosen is None else table.values(chosen), columns, notes)
+    if chosen is not None and schema.width is not None:
+        texts, codes = table.written(chosen)
+        return _content(table, chosen, np.array(texts, object)[codes], columns, notes, schema)
+    return _content(table, chosen, None if chosen is None else table.values(chosen), columns, notes, schema)
 
 
 def _labels_learnt(table: Table, others: list[int], name: str | None) -> tuple[int | None, str]:
@@ -134,10 +156,18 @@ def _labels_learnt(table: Table, others: list[int], name: str | None) -> tuple[i
     return None, ""
 
 
-def _content(table: Table, chosen: int | None, y: Array | None, columns: list[int], notes: list[str]) -> Content:
+def _content(
+    table: Table, chosen: int | None, y: Array | None, columns: list[int], notes: list[str], schema: Schema
+) -> Content:
     """The labels `y` of the `chosen` column, if there is one, and the features in `columns`."""
     names = tuple(table.names[at] for at in columns) if table.names else ()
-    x = table.features(columns)
+    if schema.encoding is None:
+        of_words = [at for at in columns if table.has_categories(at)]
+        plain = not (of_words or table.has_gaps(columns))
+    else:
+        of_words = [at for at, column in zip(columns, schema.encoding, strict=False) if column.categories]
+        plain = not schema.encoding
+    x, words = (table.features(columns), None) if plain else table.coded(columns, of_words)
     if coded := _codes(x):
         codes = " and ".join(map(str, sorted(set(coded.values()))))
         notes.append(
@@ -145,7 +175,9 @@ def _content(table: Table, chosen: int | None, y: Array | None, columns: list[in
             "stands for no value, fill it in, or leave such rows out"
         )
     label_column = table.names[chosen] if table.names and chosen is not None else ""
-    return Content(x, y, notes=tuple(f"{note}." for note in notes), columns=names, label_column=label_column)
+    return Content(
+        x, y, notes=tuple(f"{note}." for note in notes), columns=names, label_column=label_column, words=words
+    )
 
 
 def has_labels(table: Table) -> bool:
@@ -159,10 +191,11 @@ def numbering(table: Table) -> list[int]:
     return [at for at in table.columns if _numbers_rows(table, at)]
 
 
-def _telling(table: Table, chosen: int | None, notes: list[str]) -> list[int]:
+def _telling(table: Table, chosen: int | None, ignored: set[int | None], notes: list[str]) -> list[int]:
     """The columns that say more of a row than its number or date, and the `chosen` one; `notes` names the others."""
-    numbering = [at for at in table.columns if at != chosen and _numbers_rows(table, at)]
-    dating = [at for at in table.columns if at != chosen and at not in numbering and _dates_rows(table, at)]
+    others = [at for at in table.columns if at != chosen and at not in ignored]
+    numbering = [at for at in others if _numbers_rows(table, at)]
+    dating = [at for at in others if at not in numbering and _dates_rows(table, at)]
     if numbering:
         notes.append(f"{_list(table, numbering)} of {table.path} only numbers the rows, and is left out")
     if dating:
@@ -170,7 +203,7 @@ def _telling(table: Table, chosen: int | None, notes: list[str]) -> list[int]:
             f"{_list(table, dating)} of {table.path} has the dates of the rows, and is left out: add a column of "
             "numbers, such as the month, if they matter"
         )
-    left_out = {*numbering, *dating}
+    left_out = {*numbering, *dating, *ignored}
     return [at for at in table.columns if at not in left_out]
 
 
@@ -181,7 +214,7 @@ def _codes(x: Array) -> dict[int, int]:
     return {to: code for to, code in found.items() if (x[x[:, to] != code, to] > code / 10).all()}
 
 
-def _named(table: Table, labels: str) -> int | None:
+def _named(table: Table, labels: str, option: str = "labels") -> int | None:
     """The column that a person names; None for `none`."""
     names = list(table.names or [])
     for alike in (str, str.lower):
@@ -189,7 +222,7 @@ def _named(table: Table, labels: str) -> int | None:
         if len(found) > 1:
             raise UsageError(
                 f"{table.path} has {len(found)} columns called '{labels}': choose one by its number, as in "
-                f"{flag('labels')} {found[0] + 1}."
+                f"{flag(option)} {found[0] + 1}."
             )
         if found:
             return found[0]
@@ -202,11 +235,11 @@ def _named(table: Table, labels: str) -> int | None:
         return int(word) - 1
     near = difflib.get_close_matches(word, [names[at].lower() for at in table.columns if names], n=1)
     hint = next((f"did you mean '{name}'?" for name in names if name.lower() in near), f"{_choices(table)}.")
-    raise UsageError(f"{table.path} has no column '{labels}' for {flag('labels')}: {hint}")
+    raise UsageError(f"{table.path} has no column '{labels}' for {flag(option)}: {hint}")
 
 
-def _guessed(table: Table, columns: list[int]) -> tuple[int | None, str]:
-    """The column that must hold the labels, and what to say about it.
+def _guessed(table: Table, columns: list[int], *, plain: bool = True) -> tuple[int | None, str]:
+    """The column that must hold the labels, and what to say about it; `plain` features must be numbers.
 
     Raises:
         UsageError: several may, or none.
@@ -227,7 +260,8 @@ def _guessed(table: Table, columns: list[int]) -> tuple[int | None, str]:
     texts = [at for at in columns if table.is_text(at)]
     if len(texts) == 1 and _recurs(table, texts[0]):
         return texts[0], _taken(table, texts[0], "the only one of words")
-    table.check_texts(texts)  # whichever holds the labels, others must become numbers first
+    # Whichever holds the labels, others must become numbers first.
+    table.check_texts([at for at in texts if plain or not table.has_categories(at)])
     if not any(re.search("[a-z]", name) for name in names) and len(columns) > 1:
         ends = [at for at in (columns[0], columns[-1]) if at not in table.texts and _like_classes(table.values(at))]
         if len(ends) == 1:
@@ -279,6 +313,19 @@ def _dates_rows(table: Table, at: int) -> bool:
     """Whether nearly every row has a date of its own there, as in a time series."""
     dates = at in table.texts and all(is_date(value) for value in table.texts[at].values if value)
     return dates and _share_of_different(table, at) > 0.9
+
+
+def _names_rows(table: Table, at: int) -> bool:
+    """Whether a column has names, tickets or free text, from which nothing general is learnt."""
+    texts = table.texts.get(at)
+    if (
+        texts is None
+        or 10 * texts.odd[1] < len(table) - texts.missing[1]
+        or (texts.words and not table.has_categories(at))
+    ):
+        return False
+    odd = sum(number is None for number in texts.numbers)
+    return odd > max(_LISTED, texts.odd[1] // 2)
 
 
 def _share_of_different(table: Table, at: int) -> float:

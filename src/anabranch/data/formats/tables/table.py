@@ -1,6 +1,6 @@
 """The columns of a table: numbers as they are, and texts, which may be numbers in the dress of some country."""
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
@@ -11,6 +11,7 @@ import numpy as np
 import numpy.typing as npt
 import pandas as pd
 
+from anabranch.data.encoding import Words
 from anabranch.data.formats.tables.numerals import (
     NO_CLASS,
     decimal_signs,
@@ -23,9 +24,10 @@ from anabranch.data.formats.tables.numerals import (
 from anabranch.data.tensors import Array
 from anabranch.errors import DataError, flag
 
-_OF_DATES = "such as the month or the days since the first, or leave it out."
+_OF_DATES = f"such as the month or the days since the first, or leave it out by {flag('ignore')}."
 _OF_SEVERAL = "in a column each, as table[column].str.split(expand=True) does in pandas."
 _OF_WORDS = f"as pandas.get_dummies does, leave it out, or name it by {flag('labels')} if it holds the labels."
+_TRUTHS = {"false": 0, "true": 1}
 _SHOWN = 60  # letters of a cell, in a sentence
 _WHOLE: tuple[type[np.integer[Any]], ...] = (np.uint8, np.int16, np.int32)
 
@@ -105,6 +107,7 @@ class Table:
         names: of the columns, None where there are none.
         place: says where a person finds a row: "line 7".
         decimal: the decimal sign, if it is known.
+        check_rows: refuses rows that are too short, whose last cells look like gaps.
     """
 
     path: Path
@@ -112,6 +115,7 @@ class Table:
     names: Sequence[str] | None
     place: Callable[[int], str]
     decimal: str | None = None
+    check_rows: Callable[[], object] = tuple
     texts: dict[int, Texts] = field(init=False)
     columns: list[int] = field(init=False)
 
@@ -213,6 +217,56 @@ class Table:
             begin += len(frame)
         return _smallest(result) if written else result
 
+    def has_gaps(self, columns: list[int]) -> bool:
+        """Whether a value is missing in one of them."""
+        wanted = set(columns)
+        if not wanted <= set(self.columns) or any(self.texts[at].missing[1] for at in wanted & self.texts.keys()):
+            return True
+        floats = [at for at in columns if any(kinds[at].kind == "f" for kinds in self._kinds)]
+        return bool(floats) and any(np.isnan(frame[floats].to_numpy()).any() for frame in self.frames)
+
+    def has_categories(self, at: int) -> bool:
+        """Whether a column holds words that are no dates, measures or lists of numbers."""
+        if not self.is_text(at):
+            return False
+        texts = self.texts[at]
+        odd = [
+            value for value, n in zip(texts.values, texts.numbers, strict=True) if n is None and not is_missing(value)
+        ]
+        return not all(is_date(value) or is_measure(value) or all(map(is_number, value.split())) for value in odd)
+
+    def written(self, at: int) -> tuple[list[str], npt.NDArray[np.int64]]:
+        """The different texts of any column, all gaps being "", and which of them each row has."""
+        values, codes = (self.texts[at].values, self.texts[at].codes) if at in self.texts else self._split(at)
+        values = [value if at in self.texts else value.removesuffix(".0") for value in values]
+        same, distinct = pd.factorize(
+            np.array(["" if value.lower() in NO_CLASS else value for value in values], object)
+        )
+        return distinct.tolist(), same[codes]
+
+    def coded(self, columns: list[int], of_words: Container[int]) -> tuple[Array, Words]:
+        """Columns as one array in which gaps are NaN, and those `of_words` have the numbers of their words; and these.
+
+        Raises:
+            DataError: another one holds text or an infinite value, or a row is too short.
+        """
+        if self.has_gaps(self.columns[-1:]):
+            self.check_rows()
+        x, words = np.full((len(self), len(columns)), np.nan), dict[int, list[str]]()
+        for to, at in enumerate(columns):
+            if at in of_words:
+                words[to], x[:, to] = self.written(at)
+            elif texts := self.texts.get(at):
+                truths = [_TRUTHS.get(value.lower()) for value in texts.values]
+                logical = all(n is not None or is_missing(value) for value, n in zip(texts.values, truths, strict=True))
+                if texts.odd[1] and not logical:
+                    self.check_texts([at])
+                x[:, to] = np.array(truths if logical else texts.numbers, np.float64)[texts.codes]
+            elif at in self.columns:
+                x[:, to] = np.concatenate([frame[at].to_numpy() for frame in self.frames])
+        self._check_finite(np.where(np.isnan(x), 0, x), columns, 0)
+        return x, words
+
     def _check_finite(self, part: Array, columns: list[int], begin: int) -> None:
         if part.dtype.kind == "f" and not (finite := np.isfinite(part)).all():
             row, to = np.argwhere(~finite)[0]
@@ -261,6 +315,16 @@ class Table:
             f"{self.path} has no value{shown} in {self.place(row)}, {self.called(at)}{more}: fill it in, or leave such "
             "rows out."
         )
+
+
+def of_frame(frame: pd.DataFrame) -> Table:
+    """A table that a program has; its index is no column."""
+    names = None if isinstance(frame.columns, pd.RangeIndex) else tuple(map(str, frame.columns))
+    columns = {
+        at: column.to_numpy(None if isinstance(column.dtype, np.dtype) and column.dtype.kind in "biuf" else object)
+        for at, (_, column) in enumerate(frame.items())
+    }
+    return Table(Path("the table"), [pd.DataFrame(columns)], names, "row {}".format, ".")
 
 
 def _remedy(value: str) -> str:

@@ -1,0 +1,341 @@
+"""What classifiers and regressors share: how their network is trained, and goes on."""
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from functools import partial
+from math import inf
+from statistics import fmean
+from typing import Any, Literal, Self
+
+import numpy as np
+import torch
+from sklearn.base import BaseEstimator
+from sklearn.utils.validation import check_is_fitted, validate_data
+from torch import Tensor, nn
+
+from anabranch.comm.base import Communicator
+from anabranch.data.targets import weight_tensor
+from anabranch.errors import UsageError
+from anabranch.estimators.holdout import Best, HeldOut, divided
+from anabranch.estimators.namesakes import course, rate_name
+from anabranch.estimators.notes import Notes
+from anabranch.estimators.parameters import (
+    Arithmetic,
+    RandomState,
+    accepted,
+    choice,
+    chosen,
+    fitting,
+    in_its_manner,
+    real,
+    real_or_none,
+    strategy_name,
+    whole,
+    with_rule,
+)
+from anabranch.estimators.persistence import Kept
+from anabranch.estimators.rows import Labelled, Matrix, as_tensor, fill, rows_of, tell_range, weights_of
+from anabranch.estimators.workers import Workers, workers_of
+from anabranch.objectives import Outputs
+from anabranch.objectives.outputs import with_weights
+from anabranch.optim import Rule, Schedule
+from anabranch.options.config import Config, Device, ParallelOptions, World
+from anabranch.options.settled import settled
+from anabranch.options.steps import TRIAL, tell_idle
+from anabranch.strategies import (
+    Convergence,
+    EpochReport,
+    FixedEpochs,
+    Patience,
+    Stopping,
+    Strategy,
+    TaskState,
+)
+from anabranch.strategies.catalogue import find
+from anabranch.strategies.monitor import Watch
+from anabranch.strategies.shard import Rows
+from anabranch.training.build import build_network
+from anabranch.training.device import with_device
+from anabranch.training.placed import placed
+from anabranch.training.plans import Phase
+from anabranch.training.supervise import Supervision, supervise
+
+Auto = Literal["auto"]
+ClassWeight = Literal["balanced"] | dict[Any, float] | None
+Begin = Callable[[Communicator, Notes], nn.Module]
+"""Makes the network with which a worker begins."""
+
+_TOLERANCE, _PATIENCE = 1e-4, 10  # scikit-learn's tol and n_iter_no_change
+
+
+class NetworkEstimator(Kept, BaseEstimator, ABC):
+    """A feed-forward network. Its parameters are the options of a run (`Config`)."""
+
+    _TASK: str
+    _RATES: tuple[str, ...] = ()  # parameters that may be too high, beside the learning rate
+    _PHASE: Callable[[Config], Phase[Supervision]]
+
+    activation: str
+    solver: str
+    schedule: Schedule
+    batch_size: int | Auto
+    shuffle: bool = True
+    tol: float | None
+    strategy: str | Strategy
+    workers: int
+    world: World | None = None
+    partitioned: bool = False
+    dtype: Arithmetic
+    device: Device
+    verbose: int
+    random_state: RandomState
+    warm_start: bool
+    early_stopping: bool
+    validation_fraction: float
+    n_iter_no_change: float | None
+
+    class_weight: ClassWeight = None
+
+    n_outputs_: int
+    out_activation_: Outputs
+    best_loss_: float | None
+    validation_scores_: list[float] | None
+    best_validation_score_: float | None
+
+    @abstractmethod
+    def _options(self, x: Any, schedule: Schedule, workers: Workers) -> Config:
+        """The parameters as options, for x [n, n_features]."""
+
+    @abstractmethod
+    def _begin(self, config: Config, rows: Rows, workers: Workers, comm: Communicator, notes: Notes) -> nn.Module:
+        """The network before any training."""
+
+    @abstractmethod
+    def _unfilled(self, dtype: torch.dtype) -> nn.Module:
+        """A network like the one that was trained, with any weights."""
+
+    @abstractmethod
+    def _outputs_for(self, rows: Rows) -> Tensor:
+        """The logits [n, classes] of what was learnt."""
+
+    @abstractmethod
+    def _check_same(self, config: Config) -> None:
+        """Refuse to go on with another network than the parameters ask for.
+
+        Raises:
+            UsageError: naming both.
+        """
+
+    @abstractmethod
+    def _targets(self, y: Any, workers: Workers, *, warm: bool) -> Tensor:
+        """What the network is shown for y; unless it goes on `warm`, y decides its outputs."""
+
+    def _weights(self, labels: Tensor, sample_weight: Any) -> Tensor | None:
+        """How much each example counts, if they differ."""
+        return None if sample_weight is None else weight_tensor(sample_weight, len(labels))
+
+    def _watch(self, config: Config, labels: Tensor, phase: Phase[Supervision]) -> Watch | None:  # noqa: ARG002
+        """What tells whether anything is learnt."""
+        return None
+
+    def _shown(self, rows: Rows, config: Config) -> Rows:  # noqa: ARG002 - for those who change them
+        """What is trained on, made of `rows`."""
+        return rows
+
+    def fit(self, X: Matrix, y: Any, sample_weight: Any = None) -> Self:
+        """Train on X [n, n_features], dense or CSR, and labels y [n] of any type, or [n, labels] of zeros and ones.
+
+        It begins anew, unless `warm_start` is set. A regressor's y are numbers. `sample_weight` [n] counts in the
+        loss of back-propagation, not in the score of early stopping.
+
+        Raises:
+            ValueError: a parameter, X or y is none that can be used, or the training diverged.
+        """
+        warm = bool(self.warm_start) and hasattr(self, "coefs_")
+        with in_its_manner(self, *self._RATES, rate_name(self)), workers_of(self) as workers:
+            x, y = self._checked(X, y, reset=not warm)
+            labels, held = self._targets(y, workers, warm=warm), None
+            weights = self._weights(labels, sample_weight)
+            if self.early_stopping:
+                fraction = real(self, "validation_fraction", below=1)
+                trained, others = divided(labels, fraction, workers.seed(self.random_state))
+                held = HeldOut(rows_of(x[others], labels[others]), self._outputs)
+                x, labels, weights = x[trained], labels[trained], None if weights is None else weights[trained]
+            workers = workers.on(x, labels, partitioned=self.partitioned)
+            config = self._config(x, course(self), workers)
+            phase, rows = self._weighted(self._phase(config), x, labels, weights, workers)
+            if held and hasattr(phase.plan.strategy, "hosting"):
+                raise UsageError(
+                    f"early_stopping needs workers that go in step, and under {config.parallel.strategy} each goes at "
+                    "its own pace: use strategy='averaging', or leave early_stopping out."
+                )
+            if warm:
+                self._check_same(config)
+            begin: Begin = self._again if warm else partial(self._begin, config, rows, workers)
+            network, notes = self._train(config, phase, rows, workers, begin, held=held, warm=warm)
+        self._going_on: tuple[str, list[TaskState]] | None = None
+        losses, best = notes[0].losses[self._TASK], notes[0].best
+        before = (self.loss_curve_, getattr(self, "validation_scores_", None) or []) if warm else ([], [])
+        self._take(network, [*before[0], *losses], len(losses))
+        if best:
+            self.best_loss_ = None
+            self.validation_scores_, self.best_validation_score_ = [*before[1], *best.scores], best.score
+        return self
+
+    def _config(self, x: Any, schedule: Schedule, workers: Workers) -> Config:
+        """The parameters as options with nothing left open, for x [n, n_features]."""
+        offset = float(np.square(np.asarray(x.mean(axis=0), np.float64)).sum()) if x.ndim == 2 else 0.0
+        examples, options = workers.examples(x.shape[0]), self._options(x, schedule, workers)
+        options = options.changed(seed=workers.everyones(options.training.seed)[0])
+        config = settled(options, examples, offset=fmean(workers.everyones(offset)) if workers.sizes else offset)
+        tell_idle(examples, config.parallel.workers, find(config.parallel.strategy))
+        config = config.changed(device=choice(self, "device", Device))
+        return with_device(config, print if self.verbose else lambda _: None)
+
+    def _weighted(
+        self, phase: Phase[Supervision], x: Any, labels: Tensor, weights: Tensor | None, workers: Workers
+    ) -> tuple[Phase[Supervision], Labelled]:
+        if weights is None:
+            return phase, rows_of(x, labels)
+        if workers.sizes:
+            raise UsageError("weights are relative to those of all examples, which no rank has: leave partitioned out.")
+        return replace(phase, plan=phase.plan.weighted()), rows_of(x, with_weights(labels, weights))
+
+    def _one_epoch(self, x: Any, labels: Tensor, sample_weight: Any, workers: Workers, *, first: bool) -> Self:
+        workers = workers.on(x, labels, partitioned=self.partitioned)
+        config, weights = self._config(x, "constant", workers), self._weights(labels, sample_weight)
+        phase, rows = self._weighted(self._phase(config), x, labels, weights, workers)
+        under = f"{type(phase.plan.strategy).__name__}, {self.solver}, {workers.count}" + (
+            " processes" if workers.comm else ""
+        )
+        known, states = self._going_on if not first and self._going_on else ("", [])
+        states = states if known == under else []
+        made = len(states[0].errors) if states else 0
+        phase = replace(phase, plan=replace(phase.plan, stopping=FixedEpochs(made + 1), by_error=False))
+        begin: Begin = partial(self._begin, config, rows, workers) if first else self._again
+        network, notes = self._train(config, phase, rows, workers, begin, states, keep=True)
+        own = notes[0].states.get(self._TASK, TaskState())
+        errors, steps = workers.everyones((own.errors, own.steps))[0]
+        own = replace(own, errors=tuple(errors), steps=steps)
+        self._going_on = under, [each.states.get(self._TASK, replace(own, tensors={})) for each in notes]
+        losses = [*([] if first else self.loss_curve_), *notes[0].losses[self._TASK]]
+        return self._take(network, losses, len(losses))
+
+    def _train(
+        self,
+        config: Config,
+        phase: Phase[Supervision],
+        rows: Labelled,
+        workers: Workers,
+        begin: Begin,
+        states: Sequence[TaskState] = (),
+        *,
+        keep: bool = False,
+        held: HeldOut | None = None,
+        warm: bool = False,
+    ) -> tuple[nn.Module, list[Notes]]:
+        """The network as the first worker has it in the end, or at its best on examples `held` out; what all noted."""
+        numerics = config.training.numerics
+        workers.check(phase.plan.strategy)
+        shown = placed(self._shown(rows, config), numerics.device)
+        few = len(rows) < TRIAL or workers.sizes  # a part may have few of the classes
+        watch = None if few or phase.plan.loss or rows.labels is None else self._watch(config, rows.labels, phase)
+
+        def program(comm: Communicator) -> tuple[nn.Module, Notes]:
+            restored = {self._TASK: states[0 if workers.comm else comm.rank]} if states else None
+            notes = Notes(restored=restored, keep=keep, say=self._say if self.verbose and not comm.rank else None)
+            network = begin(comm, notes).to(numerics.device)
+            shard = workers.shard(shown, comm, phase.batch, config.training.seed, numerics.weights)
+            share = (0, 1) if workers.sizes else (comm.rank, comm.size)
+            measure = partial(held.errors, network, *share) if held else None
+            if held and (comm.rank == 0 or workers.comm):
+                wrong, examples = np.sum(workers.everyones(held.errors(network)), 0).tolist()
+                notes.best = Best(network, 1 - wrong / examples) if warm else Best(network)
+            plan = phase.plan if comm.rank else replace(phase.plan, watch=watch)
+            supervise(network, shard, plan, comm, notes, self._TASK, held_out=measure)
+            if notes.best:
+                notes.best.restore()
+            return network.cpu(), notes
+
+        with torch.device("meta"):
+            outline = build_network(config.model, 0, numerics)
+        results = workers.run(program, numerics, workers.threads(outline, phase.batch))
+        network, first = results[0]
+        workers.share(network.state_dict().values())
+        first.losses = workers.everyones(first.losses)[0]
+        return network, [notes for _, notes in results]
+
+    def _take(self, network: nn.Module, losses: list[float], epochs: int) -> Self:
+        self.coefs_, self.intercepts_ = weights_of(network)
+        self.n_layers_, self.n_outputs_ = len(self.coefs_) + 1, len(self.intercepts_[-1])
+        self.loss_curve_, self.loss_, self.n_iter_ = losses, losses[-1], epochs
+        self.best_loss_ = min(losses)
+        self.validation_scores_ = None
+        self.best_validation_score_ = None
+        return self
+
+    def _phase(self, config: Config) -> Phase[Supervision]:
+        """How the network is trained."""
+        phase = type(self)._PHASE(config)
+        strategy = chosen(self.strategy, with_rule(phase.plan.strategy, self._refined))
+        return replace(phase, plan=replace(phase.plan, strategy=strategy, stopping=self._ending(phase.plan.stopping)))
+
+    def _refined(self, rule: Rule) -> Rule:
+        """The update rule, with what the options of a run do not say."""
+        return rule
+
+    def _ending(self, usual: Stopping) -> Stopping:
+        """As `usual`, the criterion that the options make, but for what they do not say."""
+        asked, tol = self.n_iter_no_change, real_or_none(self, "tol")
+        patience = usual.limit if asked == inf else None if asked is None else whole(self, "n_iter_no_change", 1)
+        if self.early_stopping:
+            return Patience(patience or _PATIENCE, usual.limit, _TOLERANCE if tol is None else tol)
+        return replace(usual, patience=patience) if isinstance(usual, Convergence) and patience else usual
+
+    def _tolerance(self) -> float | None:
+        """Of the RMS error, whose fall ends training; None where nothing does."""
+        return real_or_none(self, "tol") if self.n_iter_no_change is None or self.tol is not None else _TOLERANCE
+
+    def _again(self, *_: object) -> nn.Module:
+        """The network that the attributes describe."""
+        network = self._unfilled(as_tensor(self.intercepts_[0]).dtype)
+        fill(network, self.coefs_, self.intercepts_)
+        return network
+
+    @torch.no_grad()
+    def _logits(self, X: Matrix) -> Tensor:
+        check_is_fitted(self, "coefs_")
+        x = validate_data(self, X, accept_sparse="csr", dtype=[self.coefs_[0].dtype], reset=False)
+        return self._outputs_for(rows_of(x))
+
+    def _checked(self, X: Matrix, y: Any, *, reset: bool) -> Any:
+        kinds = accepted(choice(self, "dtype", Arithmetic)) if reset else [self.coefs_[0].dtype]
+        x, targets = validate_data(self, X, y, accept_sparse="csr", dtype=kinds, reset=reset, multi_output=True)
+        if reset:
+            self._tell_range(x)
+        return x, targets
+
+    def _tell_range(self, x: Any) -> None:
+        tell_range(x)
+
+    @property
+    def _outputs(self) -> Outputs:
+        """Files of release 0.1.0 do not say it."""
+        return getattr(self, "out_activation_", "softmax")
+
+    def _parallel(self, workers: Workers) -> ParallelOptions:
+        return ParallelOptions(strategy=strategy_name(self.strategy), workers=workers.count)
+
+    def _batch(self, examples: int, workers: Workers) -> int | None:
+        asked = None if self.batch_size == "auto" else whole(self, "batch_size", 1)
+        return None if asked is None else fitting(asked, workers.examples(examples), workers.count)
+
+    def _say(self, report: EpochReport, seconds: float) -> None:
+        what = f"{report.task}, epoch {report.epoch + 1}: {report.quantity} {report.error:.4g}"
+        print(f"[{type(self).__name__}] {what}, {seconds:.2f} s", flush=True)
+
+    def __sklearn_tags__(self) -> Any:
+        tags = super().__sklearn_tags__()
+        tags.input_tags.sparse = True
+        return tags

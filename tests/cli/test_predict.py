@@ -1,0 +1,190 @@
+"""Tables with words, gaps and numbers to predict: from training to `predict`, `evaluate` and `export`."""
+
+import json
+import sys
+from pathlib import Path
+from unittest.mock import MagicMock
+
+import numpy as np
+import pandas as pd
+import pytest
+import torch
+from PIL import Image
+from sklearn import metrics
+from torch import nn
+
+import anabranch
+from anabranch.cli.main import main
+from anabranch.errors import DataError, UsageError
+
+pytestmark = pytest.mark.filterwarnings("ignore::anabranch.notices.Notice")
+
+
+@pytest.fixture(autouse=True)
+def table(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    chance = np.random.default_rng(0)
+    size, place = chance.uniform(20, 200, 200).round(1), chance.choice(["town", "coast", "a, b"], 200)
+    found = pd.DataFrame({"size": size, "place": place, "age": chance.choice([1, 2, 9, np.nan], 200)})
+    found["price"] = 1000 * size + 5e4 * (place == "coast")
+    found["kind"] = np.where(found.price > 1.7e5, "dear", np.where(found.price > 9e4, "fair", 'so "cheap"'))
+    found.to_csv("t.csv", index=False)
+    return found
+
+
+def train(target, *more):
+    other = "kind" if target == "price" else "price"
+    assert (
+        main(
+            ["train", "--data", "t.csv", "--target", target, "--ignore", other, "--epochs", "8", "--out", "run", *more]
+        )
+        == 0
+    )
+    return json.loads(Path("run/summary.json").read_text())
+
+
+def predicted(data):
+    assert main(["predict", "run", data, "--out", "p.csv"]) == 0
+    return pd.read_csv("p.csv")
+
+
+def evaluated(*more):
+    assert main(["evaluate", "run", "--json", "e.json", *more]) == 0
+    return json.loads(Path("e.json").read_text())
+
+
+def fit(*arguments, **options):
+    return anabranch.fit(*arguments, **{"epochs": 8, "progress": False} | options)
+
+
+def test_words_and_gaps_by_hand_from_the_training_part_alone():
+    learnt = pd.DataFrame({"a": [1, None, 3, 8], "b": ["y", "x", None, "y"], "label": [0, 1, 0, 1]})
+    tested = pd.DataFrame({"label": [0, 1], "b": ["new", "X"], "a": [100, None]})
+    data, _ = anabranch.data.as_dataset(learnt, tested, scale="none")
+    assert data.train.features.tolist() == [[1, 0, 0, 0, 1], [3, 1, 0, 1, 0], [3, 0, 1, 0, 0], [8, 0, 0, 0, 1]]
+    assert data.test.features.tolist() == [[100, 0, 0, 0, 0], [3, 1, 0, 1, 0]]
+
+
+def test_a_short_row_is_no_gap():
+    Path("t.csv").write_text("label,a,b\n" + "0,1,2\n1,3,4\n" * 20 + "1,5\n0,1,2\n")
+    with pytest.raises(DataError, match="2 cells in line 42"):
+        anabranch.load("t.csv")
+
+
+def test_a_regression_is_the_same_everywhere(table, capsys):
+    summary = train("price")
+    assert capsys.readouterr().out.splitlines()[-1].startswith("test R² 0.9")
+    assert evaluated()["regression"] == pytest.approx(summary["regression"])
+    assert json.loads(Path("run/data.json").read_text())["format"] == 3
+    found, scores = predicted("t.csv").prediction.to_numpy(), evaluated("--data", "t.csv")["regression"]
+    assert scores["r2"] == pytest.approx(metrics.r2_score(table.price, found))
+    assert scores["mean_absolute_error"] == pytest.approx(metrics.mean_absolute_error(table.price, found), rel=1e-4)
+    for model in (anabranch.Predictor.load("run"), fit("mlp", table, target="price", ignore=["kind"])):
+        assert model.predict(table[["age", "place", "size"]]) == pytest.approx(found, rel=1e-5)
+    assert main(["report", "run"]) == 0
+    assert "Predictions and their targets" in Path("run/report.html").read_text()
+    reference = pytest.importorskip("onnx.reference")
+    assert main(["export", "run", "--format", "onnx"]) == 0
+    x = np.float32([table["size"], table.place.map({"a, b": 0, "coast": 1, "town": 2}), table.age]).T
+    assert reference.ReferenceEvaluator("run/exported.onnx").run(None, {"x": x})[0][:, 0] == pytest.approx(
+        found, rel=1e-4
+    )
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        "--model dbn",
+        "--workers 3 --strategy downpour",
+        "--workers 16",
+        "--strategy sampled-averaging",
+        "--split 2",
+        "--patience 2 --sample-weight size",
+        "--sample 0.5 --validation-fraction 0.2",
+    ],
+)
+def test_a_regression_with_other_options_is_read_back(options):
+    scores = train("price", "--epochs", "2", *options.split())["regression"]
+    assert evaluated()["regression"] == pytest.approx(scores)
+    assert main(["train", "--resume", "run"]) == 0
+
+
+def test_a_classifier_is_judged_as_scikit_learn_would(table):
+    train("kind", "--lr", "0.003")
+    found, scores = predicted("t.csv"), evaluated("--data", "t.csv")
+    assert found.label.tolist() == table.kind.tolist()
+    theirs = metrics.precision_recall_fscore_support(found.label, found["class"])[:3]
+    assert np.array([scores[name] for name in ("precision", "recall", "f1")]) == pytest.approx(np.array(theirs))
+    assert scores["auc"] == pytest.approx(metrics.roc_auc_score(found.label, found.iloc[:, 4:], multi_class="ovr"))
+    worst = scores["mistakes"][0]
+    row = table.iloc[worst["line"] - 2]
+    assert (float(worst["cells"]["size"]), worst["cells"]["place"]) == (row["size"], row.place)
+
+
+def test_parts_of_a_spreadsheet_keep_their_lines(table, monkeypatch):
+    train("kind")
+    whole, before = predicted("t.csv"), Path("p.csv").read_bytes()
+    table.assign(size=[*table["size"][:-1], "big"]).to_csv("bad.csv", index=False)
+    monkeypatch.setattr("anabranch.data.formats.tables.delimited._PIECE", 1)
+    assert main(["predict", "run", "bad.csv", "--out", "p.csv"]) == 1
+    assert Path("p.csv").read_bytes() == before
+    new = table.assign(note=["two\nlines", *["ä"] * 199], kind=[None, *table.kind[1:]]).iloc[:, ::-1]
+    new.to_csv("new.csv", index=False, sep=";", decimal=",", encoding="cp1252")
+    found = predicted("new.csv")
+    assert found.line.tolist() == [2, *range(4, 203)]
+    assert found.probability.tolist() == pytest.approx(whole.probability.tolist(), abs=1e-5)
+    assert [main(["predict", "run", "new.csv", "--out", out]) for out in ("new.csv", "t.csv", "run/data.json")] == [
+        2
+    ] * 3
+
+
+def test_one_row_with_a_new_word_and_a_new_gap(table):
+    trained = fit("mlp", (table[["size", "place"]], table.price > 1e5))
+    with pytest.warns(UserWarning, match="such as 'moon'"), pytest.warns(UserWarning, match="'size' has gaps"):
+        assert trained.predict({"place": "moon", "size": None}).dtype == bool
+    with pytest.raises(DataError, match="no column 'size'"):
+        trained.predict(table[["place"]])
+
+
+def test_bytes_are_scaled_for_a_module_of_ones_own():
+    x = torch.randint(256, (40, 4, 4), dtype=torch.uint8)
+    module = nn.Sequential(nn.Conv1d(4, 3, 4), nn.Flatten(), nn.Linear(3, 2))
+    trained = fit(module, (x, np.array(["no", "yes"] * 20)), epochs=1)
+    assert trained.predict_proba(x) == pytest.approx(module(x / 255).softmax(1).detach().numpy(), abs=1e-6)
+    assert (trained.classes.tolist(), trained.transform(x).shape) == (["no", "yes"], (40, 3))
+    with pytest.raises(UsageError, match="16 features, not 4"):
+        trained.predict(x[0])
+
+
+def test_pictures_by_their_files():
+    for number in range(20):
+        (folder := Path("pictures", ("day", "night")[number % 2])).mkdir(parents=True, exist_ok=True)
+        Image.new("L", (8, 8), (200, 40)[number % 2]).save(folder / f"{number}.png")
+    assert main(["train", "--data", "pictures", "--model", "mlp", "--out", "run"]) == 0
+    found = predicted("pictures")
+    assert [Path(file).parent.name for file in found.file] == found["class"].tolist()
+    assert predicted("pictures/night/1.png")["class"].tolist() == ["night"]
+
+
+def test_weights_follow_their_rows(table):
+    data = table.drop(columns="price")
+    by_class = fit("mlp", data, target="kind", class_weight={"dear": 0}, workers=3)
+    by_row = fit("mlp", data, target="kind", sample_weight=table.kind != "dear", workers=3)
+    assert by_class.summary["weights_sha256"] == by_row.summary["weights_sha256"]
+    assert "dear" not in by_row.predict(data)
+    with pytest.raises(UsageError, match="did you mean 'dear'"):
+        fit("mlp", data, target="kind", class_weight="daer=2")
+
+
+def test_a_first_try_and_its_options_again():
+    assert train("kind", "--max-seconds", "0", "--sample", "0.25")["examples"] == 40
+    assert main(["train", "--config", "run/config.toml"]) == 0
+    assert len(list(Path("runs").glob("*/summary.json"))) == 1
+
+
+def test_a_tracker_that_fails_does_not_end_the_run(monkeypatch, capsys):
+    monkeypatch.setitem(sys.modules, "mlflow", mlflow := MagicMock(__spec__=True))
+    mlflow.log_metrics.side_effect = [None, ConnectionError("down")]
+    assert train("kind", "--track", "mlflow")["tasks"][0]["epochs"] == 8
+    assert [call.kwargs["step"] for call in mlflow.log_metrics.call_args_list] == [1, 2]
+    assert "mlflow gets nothing more" in capsys.readouterr().err
