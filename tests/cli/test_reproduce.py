@@ -54,7 +54,7 @@ def test_tables_pictures_and_results(folder: Path, capsys: Captured, monkeypatch
     assert "| all | ours | 9.00 |" in text
     assert "![Errors](figure-1.svg)" in text
     assert (folder / "figure-1.png").read_bytes().startswith(b"\x89PNG")
-    assert "<h1>Nobody 1999, A tiny paper</h1>" in (folder / "report.html").read_text()
+    assert "Nobody 1999, A tiny paper</title>" in (folder / "report.html").read_text()
     assert list(folder.rglob("report.html")) == [folder / "report.html"]  # none of the cells'
 
 

@@ -6,7 +6,7 @@ from running import Ran
 from anabranch.evaluation.judgement import MOST_CLASSES, MOST_MISTAKES
 from anabranch.records.features import MOST_LAYERS, MOST_MAPS, MOST_PIXELS
 from anabranch.records.gallery import GIBBS_STEPS, SHOWN
-from anabranch.report.html import plotly_js
+from anabranch.report.html import packed_library
 from anabranch.report.layers import MOST_FIELDS
 from anabranch.report.wanted import PAGES
 
@@ -32,4 +32,4 @@ def test_its_numbers_are_the_code_s() -> None:
     assert f"at most {MOST_LAYERS} layers" in page
     assert f"more than {MOST_PIXELS} pixels a side" in page
     assert f"`{PAGES}=none`" in page
-    assert 4.7e6 < len(plotly_js().encode()) < 4.9e6  # "about 5 MB"
+    assert 1.8e6 < len(packed_library()) < 2.2e6  # "about 2 MB"

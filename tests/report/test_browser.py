@@ -40,6 +40,14 @@ CUT = """
     || box.bottom > chart.bottom + 1);
 }).map((text) => text.textContent)
 """
+PAINTS = """
+[...document.querySelectorAll('.chart .scatterlayer .trace, .chart .barlayer .trace')].flatMap((drawn) => {
+  const trace = drawn.__data__[0].trace, line = drawn.querySelector('.js-line');
+  const colours = [line ? line.style.stroke : trace.marker.color].flat();
+  const rgb = (colour) => Object.assign(new Option().style, { color: colour }).color;
+  return trace.meta ? [trace.meta].flat().map((name, n) => [name, rgb(colours[n])]) : [];
+})
+"""
 HIDDEN = """
 [...document.querySelectorAll('.columns .words')].filter((table) => {
   const frame = table.parentElement;
@@ -80,6 +88,9 @@ def test_every_chart_is_drawn_and_nothing_is_amiss(
         assert chart["traces"] > 0, chart
         assert chart["shapes"] > 0, chart
         assert 200 < chart["width"] <= width, chart
+    assert window.ask("document.querySelectorAll('.xtitle, .ytitle').length") == 2 * len(charts)
+    paints = {tuple(pair) for pair in window.ask(PAINTS)}
+    assert len(paints) == len({name for name, _ in paints}) == len({colour for _, colour in paints}) > 0
     assert window.ask(CUT) == []
     assert window.ask(HIDDEN) == []
     assert window.ask("document.documentElement.scrollWidth") <= width
@@ -158,6 +169,13 @@ def test_on_paper_it_is_light_and_charts_are_as_wide_as_the_page(
     wait_for(window, "[...document.querySelectorAll('.chart')].every((chart) => chart.layout.autosize)")
     assert window.ask(DRAWN)[0]["width"] != 640
     assert window.said() == []
+
+
+def test_a_browser_that_cannot_unpack_shows_the_numbers(window: Browser, pages: dict[str, Path]) -> None:
+    old = pages["run"].with_name("old.html")
+    old.write_bytes(pages["run"].read_bytes().replace(b"new DecompressionStream", b"new Unknown"))
+    window.driver.get(old.as_uri())
+    wait_for(window, "!document.getElementById('undrawn').hidden && document.querySelector('.chart + details').open")
 
 
 def wait_for(window: Browser, condition: str) -> None:

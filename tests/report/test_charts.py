@@ -9,9 +9,7 @@ from hypothesis import strategies as st
 from plotly import graph_objects
 
 from anabranch.report.charts import (
-    DARK,
     DASHES,
-    LIGHT,
     MARKS,
     PATTERNS,
     THEMES,
@@ -23,6 +21,7 @@ from anabranch.report.charts import (
     rounded,
     shown,
 )
+from anabranch.report.colours import DARK, LIGHT
 from anabranch.report.mistakes import confusion_chart
 
 X, Y = Axis("epoch", ticks=(1, 2)), Axis("error, %", from_zero=True)

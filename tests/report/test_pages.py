@@ -224,7 +224,8 @@ def test_speed_ups_are_told_against_the_smallest_number(tmp_path: Path) -> None:
 
 def test_a_reproduction(tmp_path: Path) -> None:
     page = page_of(write_reproduction(tmp_path / "paper"))
-    assert page.verdict == "Nobody 1999, A paper"
+    assert page.verdict == "Reproduced in a shorter form: the one finding"
+    assert page.lede.startswith("Nobody 1999, A paper. ")
     assert "most of it" in page.lede
     table = section(page, "tables").parts[0]
     assert table.heads == ("what", "series", "paper, %", "ours, %", "deviation", "runs", "difference", "how")  # type: ignore[union-attr]
@@ -251,7 +252,7 @@ def test_a_comparison(tmp_path: Path) -> None:
     assert (page.tiles[0].value, page.tiles[0].note) == ("allreduce, one process", "shared")
     assert part(page, "Ranking").rows == (("allreduce", "1=", "2.00"), ("one process", "–", "–"))  # type: ignore[union-attr]
     (bar,) = chart(page, "Times as fast as one process").figure["data"]
-    assert (bar["x"], bar["y"]) == (["allreduce"], [2.0])  # one process did not always arrive
+    assert (bar["y"], bar["x"]) == (["allreduce"], [2.0])  # one process did not always arrive
     (curve,) = chart(page, "Test error against time").figure["data"]  # one process has no errors to show
     assert (curve["x"], curve["y"]) == ([2.0, 3.0], [30.0, 10.0])
     assert curve["error_y"]["array"] == [14.1421, 0.0]

@@ -27,7 +27,7 @@ def sentence(captured: Captured, *arguments: str) -> str:
 def test_one_folder_gets_its_page(tmp_path: Path, capsys: Captured) -> None:
     run = write_run(tmp_path / "run")
     assert main(["report", str(run)]) == 0
-    assert capsys.readouterr().out == f"{run}/report.html (4.9 MB): open it in a browser\n"
+    assert capsys.readouterr().out == f"{run}/report.html (2.0 MB): open it in a browser\n"
     assert title(run / "report.html") == "16.67 % test error · run"
     before = (run / "report.html").read_bytes()
     assert main(["report", str(run)]) == 0

@@ -1,5 +1,7 @@
 """The file: whole in itself, the same for the same records, safe with any text, and fit to be read aloud."""
 
+import base64
+import gzip
 import itertools
 import json
 import re
@@ -14,7 +16,7 @@ from plotly.offline import get_plotlyjs
 from report_helpers import EVIL, write_comparison, write_reproduction, write_run, write_sweep
 
 from anabranch.report.draw import page_of
-from anabranch.report.html import plotly_js, rendered, script_json
+from anabranch.report.html import packed_library, rendered, script_json
 from anabranch.report.page import Page, Section, Table, Tile
 
 VOID = {"meta", "link", "img", "br", "wbr"}
@@ -122,9 +124,9 @@ def test_data_cannot_end_their_element() -> None:
         script_json(float("nan"))
 
 
-def test_the_library_is_plotly_s_own_and_stays_in_its_element() -> None:
-    assert plotly_js() == get_plotlyjs()
-    assert "</script" not in plotly_js()
+def test_the_library_is_plotly_s_own_and_packed(page: Page) -> None:
+    assert gzip.decompress(base64.b64decode(packed_library())).decode() == get_plotlyjs()
+    assert len(rendered(page)) < 2.2e6
 
 
 def test_pages_are_made_without_torch() -> None:

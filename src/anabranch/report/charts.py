@@ -5,30 +5,30 @@ validate it.
 
 How charts look, on light and on dark ground: plotly templates, and the dashes and marks that go with the colours.
 
-The colours are Okabe and Ito's ("Color Universal Design", 2008), which the colour-blind can tell apart; those on dark
-ground are the same hues, made lighter. A series has its dash and mark, too: no colour is ever the only sign.
+Colours are given out for a whole page (`colours.py`). A series has its dash and mark, too: no colour is ever the only
+sign.
 """
 
+import copy
 import math
+import textwrap
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from anabranch.report.colours import DARK, GREY, LIGHT
 from anabranch.report.page import Chart, Figure, Table
 from anabranch.wording import visible
 
 DASHES = ("solid", "dash", "dot", "dashdot", "longdash", "longdashdot")
 MARKS = ("circle", "square", "diamond", "triangle-up", "triangle-down", "star", "cross", "pentagon")
 PATTERNS = ("", "/", ".", "x", "-", "\\", "|", "+")
-GREY = "#808890"  # of what a series is compared with; seen on both grounds
 FONT = "system-ui, -apple-system, 'Segoe UI', Roboto, 'Helvetica Neue', Arial, sans-serif"
-
-LIGHT = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#B77900", "#3E9BD1", "#3A3F45")
-DARK = ("#56B4E9", "#FF8A4C", "#2FC79A", "#E3A0C6", "#F0B429", "#9CCBEB", "#D6DADE")
 
 HEIGHT = 360  # pixels
 MANY_MARKS = 60  # points of a line from where marks would hide it
 MOST_TICKS, CLOSEST = 8, 1.3  # of a logarithmic axis: their number, and the least ratio of two of them
+LEGEND_LETTERS, NAME_LETTERS = 38, 20  # that a phone has room for in a line: of a legend, and beside a bar
 FEW_BARS = 12  # that have room for their values beside each other
 
 
@@ -47,7 +47,7 @@ def template(
         "automargin": True,
         "title": {"standoff": 8},
     }
-    pattern = {"fillmode": "overlay", "fgopacity": 0.4, "solidity": 0.2}
+    pattern = {"fillmode": "overlay", "fgopacity": 0.25, "solidity": 0.2}
     scale = [[0.0, heat[0]], [0.35, heat[1]], [1.0, heat[2]]]
     return {
         "layout": {
@@ -68,10 +68,11 @@ def template(
             ],  # first and second map
             "bar": [
                 {
+                    "insidetextfont": {"color": ground},
                     "marker": {
                         "line": {"color": ground, "width": 1},
                         "pattern": pattern,
-                    }
+                    },
                 }
             ],
         },
@@ -79,8 +80,8 @@ def template(
 
 
 THEMES = {
-    "light": template("#1F2428", "#6B747D", "#E4E7EA", "#FFFFFF", LIGHT, ("#FBE6D6", "#F0A56B", "#9C3F00", "#E3E6E8")),
-    "dark": template("#E7EAED", "#98A2AC", "#2E353C", "#1B2025", DARK, ("#43291A", "#A4511A", "#FFB184", "#333B43")),
+    "light": template("#1F2428", "#6B747D", "#E4E7EA", "#FFFFFF", LIGHT, ("#EBE0FB", "#BBA0E8", "#55299E", "#E3E6E8")),
+    "dark": template("#E7EAED", "#98A2AC", "#2E353C", "#1B2025", DARK, ("#30244D", "#6A48B0", "#CDB8FF", "#333B43")),
 }
 
 
@@ -114,6 +115,7 @@ class Series:
         spread: of each value, up and down.
         reference: what the others are compared with: grey.
         straight: drawn without marks.
+        neutral: a mere quantity, and no run, task or strategy: it has no colour of its own.
     """
 
     name: str
@@ -122,6 +124,7 @@ class Series:
     spread: Sequence[float] = ()
     reference: bool = False
     straight: bool = False
+    neutral: bool = False
 
 
 def lines(name: str, title: str, note: str, series: Sequence[Series], x: Axis, y: Axis) -> Chart:
@@ -131,7 +134,10 @@ def lines(name: str, title: str, note: str, series: Sequence[Series], x: Axis, y
         number = others if one.reference else ours
         traces.append(_line(one, number, several=len(series) > 1))
         ours, others = ours + (not one.reference), others + one.reference
-    figure = {"data": traces, "layout": layout(x, y)}
+    figure: Figure = {"data": traces, "layout": layout(x, y)}
+    for key, axis in (("x", x), ("y", y)):
+        if axis.log and not axis.ticks:
+            figure["layout"][f"{key}axis"] |= _log_ticks([value for trace in traces for value in trace[key]])
     return Chart(name, title, note, figure, numbers(title, series, x, y))
 
 
@@ -147,13 +153,54 @@ def bars(
     return Chart(name, title, note, {"data": traces, "layout": shape}, numbers(title, series, x, y))
 
 
+def named_bars(name: str, title: str, note: str, series: Sequence[Series], x: Axis, y: Axis) -> Chart:
+    """A bar for each named thing, lying, so that a phone has room for names.
+
+    The bars of one series have the colours of what they name; several series are stacked, each in its colour.
+    """
+    chart = bars(name, title, note, series, x, y, stacked=len(series) > 1)
+    shape, names = chart.figure["layout"], [shown(place) for place in series[0].x]
+    for trace in chart.figure["data"]:
+        trace |= {"x": trace["y"], "y": trace["x"], "orientation": "h"}
+        if len(series) == 1 and series[0].neutral:
+            trace |= {"meta": names, "textposition": "auto", "insidetextanchor": "end"}
+    texts = [_wrapped(one, NAME_LETTERS) for one in names]
+    ticks = {"tickvals": [plain(one) for one in names], "ticktext": texts, "autorange": "reversed", "showgrid": False}
+    shape["xaxis"], shape["yaxis"] = shape["yaxis"] | {"showgrid": True}, shape["xaxis"] | ticks
+    shape["height"] = 110 + len(names) * (32 + 14 * max(text.count("<br>") for text in texts))
+    return chart
+
+
+def with_signs(figure: Figure, meanings: dict[str, int]) -> Figure:
+    """The figure with the dash, mark and pattern that each series has throughout its page."""
+    found = copy.deepcopy(figure)
+    for trace in found["data"]:
+        if not isinstance(name := trace.get("meta"), str) or not name:
+            continue
+        number = [*meanings].index(name)
+        if trace["type"] == "bar":
+            trace["marker"]["pattern"]["shape"] = PATTERNS[number % len(PATTERNS)]
+        else:
+            trace["line"]["dash"] = DASHES[number % len(DASHES)]
+            trace.setdefault("marker", {})["symbol"] = MARKS[number % len(MARKS)]
+    return found
+
+
 def layout(x: Axis, y: Axis) -> dict[str, Any]:
     """Of a chart with these axes."""
     return {
         "height": HEIGHT,
         "margin": {"l": 8, "r": 12, "t": 8, "b": 8},
         "hovermode": "x unified",
-        "legend": {"orientation": "h", "x": 0, "xanchor": "left", "y": 1.02, "yanchor": "bottom"},
+        "legend": {
+            "orientation": "h",
+            "x": 0,
+            "xanchor": "left",
+            "y": 1.02,
+            "yanchor": "bottom",
+            "traceorder": "normal",
+        },
+        "showlegend": True,
         "xaxis": _axis(x),
         "yaxis": _axis(y),
     }
@@ -211,6 +258,19 @@ def plain(text: str) -> str:
     return visible(text).replace("&", "&amp;").replace("<", "&lt;")
 
 
+def _log_ticks(values: Sequence[float | None]) -> dict[str, Any]:
+    """Ticks at 1, 2 and 5, or at powers of ten: plotly's own, at every digit, run into each other."""
+    known = [value for value in values if value and value > 0] or [1.0]
+    span = max(known) / min(known)
+    if span < 5:
+        return {"nticks": 5, "tickformat": ",~g"}
+    return {"dtick": "D2" if span < 100 else math.ceil(math.log10(span) / 5), "tickformat": ",~g"}
+
+
+def _wrapped(text: str, letters: int) -> str:
+    return "<br>".join(map(plain, textwrap.wrap(visible(text), letters)))
+
+
 def _rounded(value: float) -> float | None:
     return float(f"{value:.6g}") if math.isfinite(value) else None
 
@@ -222,11 +282,11 @@ def _line(one: Series, number: int, *, several: bool) -> Figure:
     trace: Figure = {
         "type": "scatter",
         "mode": "lines+markers" if marked else "lines",
-        "name": plain(one.name),
+        "name": _wrapped(one.name, LEGEND_LETTERS),
         "x": rounded(one.x),
         "y": rounded(one.y),
         "line": line,
-        "showlegend": several,
+        "showlegend": several or not one.neutral,
     }
     if marked:
         trace["marker"] = {"symbol": mark, "size": 8}
@@ -235,13 +295,17 @@ def _line(one: Series, number: int, *, several: bool) -> Figure:
     if one.reference:
         trace["line"]["color"] = GREY
         trace["marker"] = {"symbol": mark, "size": 8, "color": GREY}
+    else:
+        trace["meta"] = "" if one.neutral else one.name
     return trace
 
 
 def _bars(one: Series, number: int, *, stacked: bool, written: bool) -> Figure:
     return {
         "type": "bar",
-        "name": plain(one.name),
+        "meta": "" if one.neutral else one.name,
+        "showlegend": not one.neutral,
+        "name": _wrapped(one.name, LEGEND_LETTERS),
         "x": [plain(shown(place)) for place in one.x],
         "y": rounded(one.y),
         "text": [shown(value) for value in one.y] if written else [],

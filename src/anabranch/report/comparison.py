@@ -4,7 +4,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from statistics import mean, stdev
 
-from anabranch.report.charts import Axis, Series, apart, bars, lines
+from anabranch.report.charts import Axis, Series, apart, lines, named_bars
+from anabranch.report.learning import epoch_axis
 from anabranch.report.page import Chart, Page, Section, Table, Tile
 from anabranch.report.records import Json, read_json
 from anabranch.report.setup import environment_table, pairs
@@ -59,10 +60,12 @@ def times_as_fast(ranking: Json) -> list[Chart]:
     known = [(row[0], float(row[column])) for row in ranking["rows"] if column and row[column]]
     if not known:
         return []
-    series = Series(FASTER, [name for name, _ in known], [times for _, times in known])
+    series = Series(FASTER, [name for name, _ in known], [times for _, times in known], neutral=True)
     note = "To the target; geometric mean over the seeds. Those that do not always reach it are left out."
     return [
-        bars("faster", "Times as fast as one process", note, [series], Axis("contender"), Axis(FASTER, from_zero=True))
+        named_bars(
+            "faster", "Times as fast as one process", note, [series], Axis("contender"), Axis(FASTER, from_zero=True)
+        )
     ]
 
 
@@ -82,10 +85,11 @@ def curves(found: Json) -> list[Chart]:
     if not by_time:
         return []
     note = "Means over the seeds, with their standard deviation."
+    epochs = Axis("epoch with labels", ticks=epoch_axis(by_epoch).ticks)
     error, clock = Axis(ERROR, from_zero=True), Axis("virtual seconds" if virtual else "seconds", log=True)
     return [
         lines("against-time", "Test error against time", note, by_time, clock, error),
-        lines("against-epochs", "Test error against epochs", note, by_epoch, Axis("epoch with labels"), error),
+        lines("against-epochs", "Test error against epochs", note, by_epoch, epochs, error),
     ]
 
 
@@ -121,7 +125,9 @@ def setup_section(terms: Json, environment: Json | None) -> Section:
 
 
 def _in_words(value: object) -> object:
-    """A list of words as a person would type it."""
+    """A list of words as a person would type it, and a cluster's description in one line."""
+    if isinstance(value, dict) and value.get("about"):
+        return value | {"about": " ".join(value["about"].split())}
     if isinstance(value, list) and all(isinstance(word, str) for word in value):
         return " ".join(value)
     return value

@@ -1,6 +1,7 @@
 """A page as one file of HTML: plotly.js, styles, data and images are in it; nothing is fetched from anywhere."""
 
 import base64
+import gzip
 import json
 from functools import cache
 from importlib import resources
@@ -9,24 +10,26 @@ from typing import Any
 from jinja2 import Environment, PackageLoader, StrictUndefined
 
 from anabranch import __version__
-from anabranch.report.charts import THEMES
-from anabranch.report.page import Chart, Page, Picture, Table, Tags
+from anabranch.report.charts import THEMES, with_signs
+from anabranch.report.colours import meanings, paints
+from anabranch.report.page import Chart, Finding, Page, Picture, Table, Tags
 from anabranch.wording import visible
 
-KINDS: dict[type, str] = {Chart: "chart", Picture: "picture", Tags: "tags", Table: "table"}
+KINDS: dict[type, str] = {Chart: "chart", Picture: "picture", Tags: "tags", Table: "table", Finding: "finding"}
 
 
 def rendered(page: Page) -> str:
     """The page as HTML. Equal pages give equal text."""
     charts = [part for section in page.sections for part in section.parts if isinstance(part, Chart)]
+    numbers = meanings(page)
     own = resources.files("anabranch.report")
     return (
         _environment()
         .get_template("page.html.j2")
         .render(
             page=page,
-            data=script_json({"themes": THEMES, "charts": [{"id": c.name, "figure": c.figure} for c in charts]}),
-            library=plotly_js() if charts else "",
+            data=script_json({"themes": THEMES, "charts": [_painted(chart, numbers) for chart in charts]}),
+            library=packed_library() if charts else "",
             style=(own / "page.css").read_text(encoding="utf-8"),
             script=(own / "page.js").read_text(encoding="utf-8"),
             version=__version__,
@@ -35,6 +38,11 @@ def rendered(page: Page) -> str:
 
 
 @cache
+def packed_library() -> str:
+    """plotly.js as gzip in base64, which the browser unpacks. It bears no time, so that pages stay equal."""
+    return base64.b64encode(gzip.compress(plotly_js().encode(), compresslevel=6, mtime=0)).decode()
+
+
 def plotly_js() -> str:
     """The JavaScript library that comes with the Python package.
 
@@ -52,6 +60,11 @@ def script_json(content: Any) -> str:
 def data_uri(png: bytes) -> str:
     """An image as an address that holds all of it."""
     return f"data:image/png;base64,{base64.b64encode(png).decode()}"
+
+
+def _painted(chart: Chart, numbers: dict[str, int]) -> dict[str, Any]:
+    colours = {theme: [paints(trace, numbers, theme) for trace in chart.figure["data"]] for theme in THEMES}
+    return {"id": chart.name, "figure": with_signs(chart.figure, numbers), "colours": colours}
 
 
 def _text(value: Any) -> Any:

@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 import numpy as np
 
 from anabranch.report.charts import shown
+from anabranch.report.colours import SIGNS
 from anabranch.report.images import WIDEST, Values, coloured, columns_for, grid, png, shown_size, signed
 from anabranch.report.page import Picture, Section, Table
 from anabranch.report.records import Json, Run, read_tensors
@@ -84,6 +85,7 @@ def _fields(fields: Values, shape: tuple[int, int], number: int) -> Picture:
         png(picture),
         shown_size(picture),
         numbers(title, "unit", chosen, fields[chosen]),
+        colours=SIGNS,
     )
 
 
@@ -157,6 +159,7 @@ def filters_picture(run: Run) -> Picture | None:
         png(picture),
         shown_size(picture),
         numbers(TITLE, "filter", chosen, filters[chosen]),
+        colours=SIGNS,
     )
 
 
@@ -199,6 +202,7 @@ def _maps(layer: Json, values: Values) -> Picture:
         png(picture),
         shown_size(picture),
         numbers(title, "map", layer["maps"], values, "value"),
+        colours=SIGNS,
     )
 
 

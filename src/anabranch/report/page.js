@@ -1,4 +1,4 @@
-(() => {
+(async () => {
   'use strict';
   const data = JSON.parse(document.getElementById('data').textContent);
   const system = window.matchMedia('(prefers-color-scheme: dark)');
@@ -21,15 +21,55 @@
     button.setAttribute('aria-label', `Show the page in ${theme() === 'dark' ? 'light' : 'dark'} colours`);
   }
 
+  async function unpack(packed) {
+    const bytes = Uint8Array.from(atob(packed.textContent), (letter) => letter.charCodeAt(0));
+    const script = document.createElement('script');
+    script.textContent = await new Response(new Blob([bytes]).stream().pipeThrough(new DecompressionStream('gzip'))).text();
+    document.head.append(script);
+  }
+
+  function colour(traces, colours) {
+    traces.forEach((trace, n) => {
+      if (!colours[n]) return;
+      for (const part of [trace.marker, trace.line, trace.error_y]) if (part) part.color = colours[n];
+    });
+  }
+
+  function paint(name) {
+    charts().forEach((chart, n) => {
+      colour(chart.data, data.charts[n].colours[name]);
+      Plotly.relayout(chart, { template: data.themes[name] });
+    });
+  }
+
   function repaint() {
     label();
-    for (const chart of charts()) Plotly.relayout(chart, { template: data.themes[theme()] });
+    paint(theme());
   }
 
   // A finger on a chart scrolls the page; a mouse selects a part to look at.
-  function draw({ id, figure }) {
+  async function draw({ id, figure, colours }) {
     const layout = { ...figure.layout, template: data.themes[theme()], dragmode: touch.matches ? false : 'zoom' };
-    Plotly.newPlot(id, figure.data, layout, config);
+    // Older versions of the library ignore this, but their Python side would refuse it.
+    layout.legend = { ...layout.legend, maxheight: 300 };
+    colour(figure.data, colours[theme()]);
+    const chart = await Plotly.newPlot(id, figure.data, layout, config);
+    // A legend of many rows, as on a phone, must not take its room from the curves.
+    const legend = chart.querySelector('.legend .bg')?.getBoundingClientRect().height ?? 0;
+    const height = figure.layout.height + (legend > 60 ? Math.round(legend) - 30 : 0);
+    chart.style.height = `${height}px`;
+    if (height !== figure.layout.height) await Plotly.relayout(chart, { height });
+  }
+
+  try {
+    if (data.charts.length) await unpack(document.getElementById('library'));
+  } catch {
+    document.getElementById('undrawn').hidden = false;
+    for (const chart of charts()) {
+      chart.hidden = true;
+      chart.nextElementSibling.open = true;
+    }
+    data.charts = [];
   }
 
   button.hidden = false;
@@ -43,14 +83,11 @@
   data.charts.forEach(draw);
 
   window.addEventListener('beforeprint', () => {
-    for (const chart of charts()) {
-      Plotly.relayout(chart, { template: data.themes.light });
-      Plotly.relayout(chart, { width: paper, autosize: false });
-    }
+    paint('light');
+    for (const chart of charts()) Plotly.relayout(chart, { width: paper, autosize: false });
   });
   window.addEventListener('afterprint', () => {
-    for (const chart of charts()) {
-      Plotly.relayout(chart, { width: null, autosize: true, template: data.themes[theme()] });
-    }
+    paint(theme());
+    for (const chart of charts()) Plotly.relayout(chart, { width: null, autosize: true });
   });
 })();

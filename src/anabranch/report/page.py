@@ -56,6 +56,7 @@ class Picture:
         numbers: what can be told of it in numbers.
         wide: it has a row to itself; else there are three in a row.
         smooth: its pixels are not to be seen.
+        colours: what its colours stand for, with their numbers (`colours.py`); charts use them for nothing else.
     """
 
     title: str
@@ -66,6 +67,7 @@ class Picture:
     numbers: Table | None = None
     wide: bool = False
     smooth: bool = False
+    colours: tuple[tuple[str, int], ...] = ()
 
 
 @dataclass(frozen=True)
@@ -87,7 +89,16 @@ class Tags:
     numbers: Table
 
 
-Part = Chart | Picture | Tags | Table
+@dataclass(frozen=True)
+class Finding:
+    """Whether a paper's claim was reproduced, the claim, and the figures that say so."""
+
+    outcome: str
+    claim: str
+    reason: str
+
+
+Part = Chart | Picture | Tags | Table | Finding
 
 
 @dataclass(frozen=True)

@@ -1,9 +1,11 @@
 """The page of a reproduction: a paper's tables and figures, its own numbers beside ours."""
 
+from collections.abc import Sequence
 from pathlib import Path
 
 from anabranch.report.charts import Axis, Series, apart, lines, shown
-from anabranch.report.page import Chart, Page, Section, Table, Tile
+from anabranch.report.claims import NOT_JUDGED, NOT_REPRODUCED, REPRODUCED, judged, labelled
+from anabranch.report.page import Chart, Finding, Page, Section, Table, Tile
 from anabranch.report.records import Json, read_json
 from anabranch.report.setup import environment_table
 from anabranch.wording import counted, seconds_text
@@ -29,16 +31,45 @@ def read_results(folder: Path) -> Json:
 def reproduction_page(results: Json) -> Page:
     """The page of a reproduction."""
     notes = Section("notes", "What to know", tuple(results["notes"]))
-    sections = (figures_section(results), tables_section(results), notes, cells_section(results))
+    findings = judged(results)
+    headline = verdict(findings, shorter=bool(results["left_out"]))
+    sections = (
+        findings_section(findings),
+        figures_section(results),
+        tables_section(results),
+        notes,
+        cells_section(results),
+    )
     shown_sections = tuple(section for section in sections if section.text or section.parts)
     return Page(
         "Reproduction",
-        f"{results['paper']} · Anabranch",
-        results["paper"],
-        lede(results),
+        f"{headline} · {results['paper']}",
+        headline,
+        f"{results['paper']}. {lede(results)}",
         tiles(results),
         shown_sections,
     )
+
+
+def verdict(findings: Sequence[Finding], *, shorter: bool) -> str:
+    """What came of the paper's findings, in a few words."""
+    if not findings:
+        return "Nothing to reproduce: the paper has no results"
+    outcomes = [one.outcome for one in findings]
+    counts = [(outcomes.count(one), one) for one in (REPRODUCED, NOT_REPRODUCED, NOT_JUDGED) if one in outcomes]
+    (count, first), form = counts[0], " in a shorter form" if shorter else ""
+    if len(counts) == 1:
+        return f"{first.capitalize()}{form}: {'the one finding' if count == 1 else f'{count} of {count} findings'}"
+    return ", ".join([f"{counted(count, 'finding')} {first}{form}", *(f"{n} {outcome}" for n, outcome in counts[1:])])
+
+
+def findings_section(findings: Sequence[Finding]) -> Section:
+    """Each finding of the paper, and whether it was reproduced."""
+    text = (
+        "The choice of findings and their rules is Anabranch's, and no test of significance. Figures to which a "
+        "simulated cluster was fitted do not count."
+    )
+    return Section("findings", "Findings", (text,) if findings else (), tuple(findings))
 
 
 def lede(results: Json) -> str:
@@ -68,7 +99,7 @@ def figures_section(results: Json) -> Section:
         for picture in results["pictures"]
         for number, panel in enumerate(picture["panels"], 1)
     ]
-    text = ("Grey and open are the paper's own numbers, read from its figures and tables.",)
+    text = ("Grey and open are the paper's own numbers.",)
     paper = any(line["paper"] for p in results["pictures"] for panel in p["panels"] for line in panel["lines"])
     return Section("figures", "Figures", text if paper else (), tuple(charts))
 
@@ -96,19 +127,16 @@ def comparison(table: Json) -> Table:
     """One table of the paper's, with ours."""
     unit = table["unit"]
     heads = ("", "series", f"paper, {unit}", f"ours, {unit}", "deviation", "runs", "difference", "how")
-    labels = list[str]()
-    for one in table["entries"]:  # one without a label belongs to that of the row above
-        labels.append(one["label"] or (labels[-1] if labels else "all"))
     rows = [
         (
-            label,
+            one["label"],
             one["series"],
             *(shown(one[key]) for key in ("paper", "ours", "deviation")),
             str(len(one["runs"])),
             "–" if one["difference"] is None else f"{one['difference']:+,.4g}",
             one["note"],
         )
-        for label, one in zip(labels, table["entries"], strict=True)
+        for one in labelled(table)
     ]
     used = [n for n in range(len(heads)) if n in (0, 3) or any(row[n] not in ("", "–") for row in rows)]
     return Table(

@@ -6,7 +6,7 @@ from typing import Any
 
 from anabranch.errors import UsageError
 from anabranch.report.asynchrony import staleness_charts
-from anabranch.report.charts import Axis, Series, bars, shown
+from anabranch.report.charts import Axis, Series, named_bars, shown
 from anabranch.report.learning import error_axis, learning_section, short, time_charts
 from anabranch.report.page import Chart, Page, Section, Table, Tile
 from anabranch.report.records import Run, held_out, is_run, read_run
@@ -99,9 +99,16 @@ def results_section(runs: Sequence[Run]) -> Section:
     tested = [run for run in runs if error(run) is not None]
     if tested:
         part = held_out(tested)
-        series = [Series(f"{part} error", [run.name for run in tested], [100 * (error(run) or 0.0) for run in tested])]
+        series = [
+            Series(
+                f"{part} error",
+                [run.name for run in tested],
+                [100 * (error(run) or 0.0) for run in tested],
+                neutral=True,
+            )
+        ]
         axes = Axis("run"), error_axis(part)
-        charts.append(bars("test-errors", f"{part.capitalize()} error of each run", "", series, *axes))
+        charts.append(named_bars("test-errors", f"{part.capitalize()} error of each run", "", series, *axes))
     return Section("results", "What came out", (), (*charts, results_table(runs)))
 
 
@@ -149,7 +156,7 @@ def seconds_chart(runs: Sequence[Run]) -> list[Chart]:
         for task in tasks
     ]
     axes = Axis("run"), Axis("seconds", from_zero=True)
-    return [bars("seconds", "Seconds of training", "", series, *axes, stacked=True)]
+    return [named_bars("seconds", "Seconds of training", "", series, *axes)]
 
 
 def staleness_section(runs: Sequence[Run]) -> Section | None:

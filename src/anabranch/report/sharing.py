@@ -1,10 +1,12 @@
 """The page of `anabranch split`: how so many ranks are employed best, and who then holds what."""
 
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 
 from anabranch.records.reading import damaged
-from anabranch.report.charts import Axis, Series, bars, lines, shown
+from anabranch.report.charts import Axis, Series, lines, named_bars, shown
+from anabranch.report.colours import GREEN, VIOLET
 from anabranch.report.page import Chart, Page, Picture, Section, Table, Tile
 from anabranch.report.records import Json, read_json, read_toml
 from anabranch.report.simulation import cluster_section, drawn, time_line
@@ -58,7 +60,9 @@ def ways_section(content: Json) -> Section:
         Series("averaging gradients", names, [1e3 * way["exchange"] for way in ways]),
     ]
     note = "What others take at least was beyond the best before they were simulated."
-    chart = bars("way-times", "Time of a step", note, series, Axis("way"), Axis("ms", from_zero=True), stacked=True)
+    chart = named_bars(
+        "way-times", "Time of a step", note, series, Axis("way"), Axis("time of a step, ms", from_zero=True)
+    )
     return Section("ways", "Ways to employ all ranks", (f"{content['why']}.",), (chart,))
 
 
@@ -67,7 +71,7 @@ def ranks_section(rows: Sequence[Json]) -> Section:
     rows = sorted(rows, key=lambda row: int(row["ranks"]))
     counts = [row["ranks"] for row in rows]
     ideal = Series("ideal", counts, [count / counts[0] for count in counts], reference=True)
-    reached = Series("reached", counts, [row["speed_up"] for row in rows])
+    reached = Series("reached", counts, [row["speed_up"] for row in rows], neutral=True)
     x, y = Axis("ranks", ticks=tuple(counts)), Axis("speed-up", from_zero=True)
     heads = (
         "ranks",
@@ -99,7 +103,8 @@ def pictures_section(folder: Path, content: Json) -> Section | None:
     parts: list[Picture] = []
     if (path := folder / "parts.png").is_file():
         alt = "The layers of the network as bars, each divided among the ranks"
-        parts.append(drawn(path, "Which rank holds what", f"{content['drawn']}.", alt))
+        picture = drawn(path, "Which rank holds what", f"{content['drawn']}.", alt)
+        parts.append(replace(picture, colours=(("first ranks", VIOLET), ("last ranks", GREEN))))
     if (path := folder / "timeline.png").is_file():
         parts.append(time_line(path, f"Three steps of {content['drawn']}"))
     text = ("trace.json in the same folder has the time line for https://ui.perfetto.dev.",)

@@ -1,12 +1,13 @@
 """The page of a simulation: one training on several numbers of workers, in the virtual time of a cluster."""
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
 from anabranch.report.asynchrony import staleness_charts
 from anabranch.report.charts import Axis, Series, apart, lines, shown
+from anabranch.report.colours import BLUE, VERMILLION, YELLOW
 from anabranch.report.images import size_of
 from anabranch.report.learning import epoch_charts, test_error_charts, time_charts
 from anabranch.report.page import Chart, Page, Picture, Section, Table, Tile
@@ -181,7 +182,8 @@ def time_line(path: Path, of: str = "Of the run with the most workers that has o
     """The picture that the simulation drew, `of` what."""
     note = f"{of}: computing blue, waiting yellow, communicating vermillion."
     alt = "Time line of the simulated ranks: what each of them does when, as coloured bars"
-    return drawn(path, "What each rank does when", note, alt)
+    colours = ("computing", BLUE), ("waiting", YELLOW), ("communicating", VERMILLION)
+    return replace(drawn(path, "What each rank does when", note, alt), colours=colours)
 
 
 def drawn(path: Path, title: str, note: str, alt: str) -> Picture:
@@ -219,7 +221,7 @@ def cluster_section(cluster: Json) -> Section | None:
     """What the simulated cluster is made of; None where that is not known."""
     if not cluster:
         return None
-    about = (cluster["about"],) if cluster.get("about") else ()
+    about = (" ".join(cluster["about"].split()),) if cluster.get("about") else ()
     groups: dict[str, Json] = {"cluster": {}}
     for name, value in cluster.items():
         if isinstance(value, dict):
@@ -261,7 +263,7 @@ def rows_table(sweep: Sweep) -> Table:
 
 def against_workers(rows: Sequence[Row], key: str, name: str, scale: float = 1.0) -> Series:
     """A figure of the rows."""
-    return Series(name, [row["workers"] for row in rows], [_scaled(row.get(key), scale) for row in rows])
+    return Series(name, [row["workers"] for row in rows], [_scaled(row.get(key), scale) for row in rows], neutral=True)
 
 
 def workers_axis(rows: Sequence[Row]) -> Axis:

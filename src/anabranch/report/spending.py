@@ -2,13 +2,13 @@
 
 from collections.abc import Sequence
 
-from anabranch.report.charts import Axis, Series, bars, shown
+from anabranch.report.charts import Axis, Series, bars, named_bars, shown
 from anabranch.report.learning import time_charts
 from anabranch.report.page import Chart, Section, Table
 from anabranch.report.records import Json, Run
 from anabranch.wording import digits, seconds_text
 
-KINDS = ("computing", "communicating", "waiting")  # blue, vermillion, green
+KINDS = ("computing", "communicating", "waiting")
 
 
 def time_section(run: Run) -> Section:
@@ -33,8 +33,10 @@ def task_seconds(summary: Json) -> Chart:
         names, seconds = [*names, "beside training"], [*seconds, round(rest, 3)]
     note = "Beside training are the set-up, evaluation, and files; loading the data is not counted."
     note += " The run was resumed: this is of its last process." if earlier else ""
-    series = [Series("seconds", names, seconds)]
-    return bars("task-seconds", "Seconds of each task", note, series, Axis("task"), Axis("seconds", from_zero=True))
+    series = [Series("seconds", names, seconds, neutral=True)]
+    return named_bars(
+        "task-seconds", "Seconds of each task", note, series, Axis("task"), Axis("seconds", from_zero=True)
+    )
 
 
 def task_table(tasks: Sequence[Json]) -> Table:
