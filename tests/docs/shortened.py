@@ -55,7 +55,7 @@ RULES = (
     ),
     Rule("compare", AN_EPOCH, "as of train, for each of its cells is a run"),
     Rule("compare", (("--strategies", "averaging"),), "of the usual ones, too, one does", unless=("--strategies",)),
-    Rule("compare", (("--seeds", "1"), ("--budget", "1")), "more repeat cells; tests/compare has more of both"),
+    Rule("compare", (("--seeds", "1"), ("--budget", "1")), "more repeat cells; tests/comparison has more of both"),
     Rule(
         "compare", (("--world", "simulated"),), "docs/compare.md has one on MPI", only="mpi", unless=("--target-error",)
     ),

@@ -17,12 +17,12 @@ from anabranch.cli.pages import text_table, write_page
 from anabranch.cluster import load_cluster
 from anabranch.cluster.tables import tables
 from anabranch.cluster.toml import from_tables, is_same
-from anabranch.compare.cells import check_own, shared_words, tuning_cell
-from anabranch.compare.ranking import answer
-from anabranch.compare.study import Runs, Study, compare
-from anabranch.compare.tables import Sheet, all_sheets
-from anabranch.compare.terms import Equal, Terms, contenders
-from anabranch.compare.writing import notes, write
+from anabranch.comparison.cells import check_own, shared_words, tuning_cell
+from anabranch.comparison.ranking import answer
+from anabranch.comparison.study import Runs, Study, compare
+from anabranch.comparison.tables import Sheet, all_sheets
+from anabranch.comparison.terms import Equal, Terms, contenders
+from anabranch.comparison.writing import notes, write
 from anabranch.data import TODAY, Dataset, Rules
 from anabranch.errors import CheckpointError, Interrupted, UsageError
 from anabranch.experiments.cell import Cell, Outcome

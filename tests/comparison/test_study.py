@@ -9,11 +9,11 @@ from pathlib import Path
 import pytest
 from test_terms import terms
 
-from anabranch.compare.ranking import verdict
-from anabranch.compare.study import Study, compare
-from anabranch.compare.tables import all_sheets, markdown
-from anabranch.compare.terms import ALONE, contenders
-from anabranch.compare.writing import as_data, notes, write
+from anabranch.comparison.ranking import verdict
+from anabranch.comparison.study import Study, compare
+from anabranch.comparison.tables import all_sheets, markdown
+from anabranch.comparison.terms import ALONE, contenders
+from anabranch.comparison.writing import as_data, notes, write
 from anabranch.errors import AnabranchError
 from anabranch.experiments.cell import Cell, Outcome
 

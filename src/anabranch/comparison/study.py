@@ -4,10 +4,10 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
-from anabranch.compare.cells import final_cell, tuning_cell
-from anabranch.compare.curves import LearningCurve, learning_curve
-from anabranch.compare.ranking import Place, Result, default_target, ranking
-from anabranch.compare.terms import Contender, Terms
+from anabranch.comparison.cells import final_cell, tuning_cell
+from anabranch.comparison.curves import LearningCurve, learning_curve
+from anabranch.comparison.ranking import Place, Result, default_target, ranking
+from anabranch.comparison.terms import Contender, Terms
 from anabranch.errors import AnabranchError
 from anabranch.experiments.cell import Cell, Outcome
 

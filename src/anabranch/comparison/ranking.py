@@ -5,9 +5,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from itertools import combinations
 
-from anabranch.compare.curves import LearningCurve
-from anabranch.compare.statistics import Interval, beyond_chance, interval, paired, paired_ratio
-from anabranch.compare.terms import ALONE, Contender
+from anabranch.comparison.curves import LearningCurve
+from anabranch.comparison.statistics import Interval, beyond_chance, interval, paired, paired_ratio
+from anabranch.comparison.terms import ALONE, Contender
 
 CLOSE = 1.1  # a target of the errors, as a multiple of what one process ends in at worst
 

@@ -4,7 +4,7 @@ import math
 
 import pytest
 
-from anabranch.compare.statistics import Interval, beyond_chance, interval, paired, paired_ratio
+from anabranch.comparison.statistics import Interval, beyond_chance, interval, paired, paired_ratio
 
 
 def test_a_mean_of_three() -> None:

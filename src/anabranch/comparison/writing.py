@@ -6,9 +6,9 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
-from anabranch.compare.ranking import answer
-from anabranch.compare.study import Study
-from anabranch.compare.tables import all_sheets, markdown
+from anabranch.comparison.ranking import answer
+from anabranch.comparison.study import Study
+from anabranch.comparison.tables import all_sheets, markdown
 from anabranch.experiments.drawing import draw
 from anabranch.experiments.findings import Line, Panel, Picture, averages
 from anabranch.system.environment import environment

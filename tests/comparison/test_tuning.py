@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from anabranch.compare.study import best_rate, next_rates
+from anabranch.comparison.study import best_rate, next_rates
 
 
 def walk(landscape: Callable[[float], float], budget: int, first: float = 0.1) -> dict[float, float]:

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 import numpy as np
 import pytest
 
-from anabranch.compare.curves import LearningCurve
-from anabranch.compare.ranking import (
+from anabranch.comparison.curves import LearningCurve
+from anabranch.comparison.ranking import (
     Place,
     Result,
     answer,
@@ -19,7 +19,7 @@ from anabranch.compare.ranking import (
     speed_up,
     verdict,
 )
-from anabranch.compare.terms import ALONE, Contender
+from anabranch.comparison.terms import ALONE, Contender
 
 
 def result(name: str, seconds: Sequence[float], finals: Sequence[float] | None = None, epochs: int = 20) -> Result:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from anabranch.compare.curves import LearningCurve, learning_curve
+from anabranch.comparison.curves import LearningCurve, learning_curve
 from anabranch.experiments.cell import Outcome
 
 RUN = LearningCurve((1.0, 2.0, 3.0), (0.5, 0.2, 0.3), 3, 3.5, 0.1)

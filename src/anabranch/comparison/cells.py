@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from typing import Any
 
-from anabranch.compare.terms import Contender, Terms
+from anabranch.comparison.terms import Contender, Terms
 from anabranch.errors import UsageError
 from anabranch.experiments.cell import Cell
 from anabranch.options.config import GROUP_OF, Config

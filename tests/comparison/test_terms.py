@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from anabranch.cli.options import SimulateArguments, as_config, parse
-from anabranch.compare.cells import check_own, final_cell, shared_words, tuning_cell
-from anabranch.compare.terms import ALONE, Contender, Terms, contenders
+from anabranch.comparison.cells import check_own, final_cell, shared_words, tuning_cell
+from anabranch.comparison.terms import ALONE, Contender, Terms, contenders
 from anabranch.errors import UsageError
 from anabranch.options.config import Config
 from anabranch.options.tables import updated

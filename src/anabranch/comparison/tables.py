@@ -4,10 +4,10 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from anabranch.compare.ranking import Place, speed_up
-from anabranch.compare.statistics import Interval, interval
-from anabranch.compare.study import Study
-from anabranch.compare.terms import ALONE, Contender
+from anabranch.comparison.ranking import Place, speed_up
+from anabranch.comparison.statistics import Interval, interval
+from anabranch.comparison.study import Study
+from anabranch.comparison.terms import ALONE, Contender
 from anabranch.strategies import CATALOGUE
 from anabranch.wording import markdown_table
 
