@@ -29,6 +29,7 @@ COMMANDS = (
     "split",
     "compare",
     "reproduce",
+    "runs",
     "report",
     "evaluate",
     "sample",
@@ -44,6 +45,7 @@ KEEPING_NOTHING = (
     "doctor",
     "report",
     "split",
+    "runs",
 )  # where they are stopped half-way
 BY_ITSELF = "stopped at once; what was finished is kept: go on with the same command and --out."
 GOING_ON_BY_THEMSELVES = ("simulate", "compare", "reproduce")
@@ -55,6 +57,7 @@ Distributed neural-network training: the algorithms of the literature, simulated
   anabranch split        what a large network gains on several ranks
   anabranch compare      strategies on equal terms: which is best for your network and cluster
   anabranch reproduce    a paper's tables and figures, with ours beside them
+  anabranch runs         the runs in a folder; --clean deletes what they no longer need
   anabranch report       a page with charts about what is in a folder, or about several runs
 
   anabranch evaluate     a trained model's error, class by class, on its test part or on other data
@@ -106,6 +109,8 @@ def _exit_code(arguments: list[str]) -> int:
 
 def _at_once(command: str) -> str:
     """What there is after a stop at once, and how to go on."""
+    if command == "runs":
+        return "stopped."
     if command in KEEPING_NOTHING:
         return NOTHING_KEPT
     return BY_ITSELF if command in GOING_ON_BY_THEMSELVES else AT_ONCE

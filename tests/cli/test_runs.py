@@ -1,0 +1,85 @@
+"""`anabranch runs` lists whatever is there, and deletes only what is ours and of no use."""
+
+import io
+import json
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from anabranch.cli.main import main
+from anabranch.records.cleaning import delete, waste_of
+from anabranch.records.folder import RunFolder
+from anabranch.records.listing import files_in, read_run
+
+Captured = pytest.CaptureFixture[str]
+
+
+@pytest.fixture(scope="module")
+def trained(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    run = tmp_path_factory.mktemp("trained") / "run"
+    assert main(["train", "--model", "mlp:64-10", "--epochs", "1", "--out", str(run)]) == 0
+    return run
+
+
+@pytest.fixture
+def runs(trained: Path, tmp_path: Path) -> Path:
+    for name in ("finished", "damaged", "stopped", "dead", "running", "starting"):
+        run = shutil.copytree(trained, tmp_path / name)
+        if name not in ("finished", "damaged"):
+            for result in (*run.glob("*.safetensors"), run / "summary.json", run / "evaluation.json"):
+                result.unlink(missing_ok=True)
+            if name != "stopped":
+                shutil.rmtree(run / "checkpoints")
+        for path in files_in(run):
+            os.utime(path, None if name == "starting" else (0, 0))
+    (tmp_path / "damaged/summary.json").write_text("[1]")
+    return tmp_path
+
+
+def test_the_list(runs: Path, capsys: Captured) -> None:
+    other = shutil.copytree(runs / "finished", runs / ("long\n" * 30))
+    (other / "summary.json").write_text(json.dumps({"test_error": None, "seconds": 2, "regression": {"r2": 0.8126}}))
+    with RunFolder(runs / "running").held():
+        assert main(["runs", str(runs)]) == 0
+    said = capsys.readouterr().out
+    assert max(map(len, said.splitlines())) <= 80
+    assert "R² 0.813" in said
+    states = sorted(line.split()[-1] for line in said.splitlines() if "digits, mlp:64-10, averaging x1" in line)
+    assert states == ["damaged", "finished", "finished", "running", "stopped", "stopped", "stopped"]
+
+
+def test_no_torch(runs: Path) -> None:
+    code = "import sys; from anabranch.cli.main import main; sys.exit(main() or 'torch' in sys.modules)"
+    subprocess.run([sys.executable, "-c", code, "runs", runs], check=True)
+
+
+def test_what_is_cleaned(runs: Path) -> None:
+    going = {*files_in(runs / "dead"), *files_in(runs / "finished/checkpoints")}
+    (next(runs.glob("finished/checkpoints/0*")) / "notes.txt").touch()
+    linked = shutil.copytree(runs / "finished", runs / "linked", ignore=shutil.ignore_patterns("checkpoints"))
+    (linked / "checkpoints").symlink_to(runs / "stopped/checkpoints")
+    program = shutil.copytree(runs / "finished", runs / "program") / "config.toml"
+    program.write_text(program.read_text().replace("mlp:64-10", "python:Net"))
+    before = set(files_in(runs))
+    with RunFolder(runs / "running").held():
+        assert main(["runs", str(runs), "--clean", "--yes"]) == 0
+    assert before - set(files_in(runs)) == going
+    assert not (runs / "dead").exists()
+    assert main(["evaluate", str(runs / "finished")]) == main(["train", "--resume", str(runs / "finished")]) == 0
+
+
+@pytest.mark.parametrize(("typed", "code"), [("y\n", 0), ("\n", 0), ("", 2)])
+def test_it_asks(runs: Path, monkeypatch: pytest.MonkeyPatch, typed: str, code: int) -> None:
+    monkeypatch.setattr("sys.stdin", io.StringIO(typed))
+    assert main(["runs", str(runs), "--clean"]) == code
+    assert (runs / "dead").exists() == (typed != "y\n")
+
+
+def test_a_run_that_was_resumed_during_the_question_is_kept(runs: Path) -> None:
+    (waste,) = waste_of(read_run(runs / "dead"))
+    with RunFolder(runs / "dead").held():
+        assert not delete(waste)
