@@ -8,6 +8,7 @@ import signal
 import threading
 import time
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import slow_net
@@ -223,3 +224,20 @@ def test_an_error_is_called_by_the_part_that_it_was_measured_on(options: tuple[s
 )
 def test_seconds_in_words(seconds: float, words: str) -> None:
     assert in_words(seconds) == words
+
+
+def test_the_time_in_all_counts_later_cells_and_no_imports(monkeypatch: pytest.MonkeyPatch) -> None:
+    clock = iter([0, 0, 50, 60, 70])
+    monkeypatch.setattr("anabranch.experiments.course.time", SimpleNamespace(monotonic=lambda: next(clock)))
+    said, cell = io.StringIO(), Cell("one", ())
+    course = Course(Console(file=said), sample=1)
+    for later in (3, 2):
+        course.expect(later, later)
+        course.begin([cell], 0)
+        course.started()
+        course.ended(cell, Outcome(10))
+    assert said.getvalue().splitlines() == [
+        "1/4 one, 10 s; about 30 s left",
+        "at this pace, about 40 s in all",
+        "2/4 one, 10 s; about 20 s left",
+    ]

@@ -18,7 +18,7 @@ from anabranch.experiments.catalogue import PAPERS
 from anabranch.experiments.cell import Cell, Outcome, finished
 from anabranch.experiments.course import Course
 from anabranch.experiments.decisions import World, why_unmeasured, with_dtype
-from anabranch.experiments.findings import TEXTS, Comparison, Findings, Known
+from anabranch.experiments.findings import TEXTS, Comparison, Findings, Known, answer
 from anabranch.experiments.paper import AS_EVER, Paper, Scope
 from anabranch.experiments.results import has_whole_results, left_out, write_results
 from anabranch.experiments.runner import Runner
@@ -103,10 +103,14 @@ def main(arguments: Sequence[str]) -> int:
     except AnabranchError:
         known = Known({cell.name: done for cell in cells if (done := finished(cell, folder / "cells"))})
         found = _findings(paper, known, scope, unmeasured)
+        for table in found.tables:
+            console.print(_for_terminal(table))
         if found.tables and not has_whole_results(folder):
             write_results(folder, paper, scope, cells, known, found)
             say(console, f"of {len(cells)} runs {len(known)} are finished; what lacks no run is in {folder}:")
             _name_files(found, folder, console)
+        else:
+            say(console, f"{len(known)} of {len(cells)} runs finished")
         raise
     found = _findings(paper, outcomes, scope, unmeasured)
     write_results(folder, paper, scope, cells, outcomes, found)
@@ -157,9 +161,10 @@ def _check_repeats(options: Arguments, paper: Paper) -> None:
 
 
 def _run(cells: Sequence[Cell], options: Arguments, folder: Path, console: Console) -> dict[str, Outcome]:
+    jobs = options.jobs or cores()
     try:
         with StopFlag().listening(announce=False) as flag:
-            return Runner(folder / "cells", options.jobs or cores(), Course(console), flag, AS_EVER).run(cells)
+            return Runner(folder / "cells", jobs, Course(console, sample=jobs), flag, AS_EVER).run(cells)
     except Interrupted as error:
         raise Interrupted(error.exit_code - 128, _go_on(options, folder)) from error
 
@@ -194,6 +199,8 @@ def _show(found: Findings, folder: Path, console: Console) -> None:
         say(console, note)
     say(console, f"results in {folder}:")
     _name_files(found, folder, console)
+    for line in answer(found):
+        say(console, line)
 
 
 def _name_files(found: Findings, folder: Path, console: Console) -> None:

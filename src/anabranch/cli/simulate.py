@@ -18,7 +18,8 @@ from anabranch.cluster import Cluster, load_cluster, to_toml
 from anabranch.cluster.toml import is_kept
 from anabranch.comm.ledger import Ledger
 from anabranch.data import Dataset
-from anabranch.errors import CheckpointError, UsageError, flag
+from anabranch.errors import CheckpointError, Interrupted, UsageError, flag
+from anabranch.experiments.course import Pace
 from anabranch.options.checks import check_before_launch
 from anabranch.options.config import TERMS, Config
 from anabranch.options.tables import tables
@@ -29,7 +30,7 @@ from anabranch.simulate.pictures import draw_sweep, draw_timeline
 from anabranch.simulate.plan import make_stage, undisturbing, unpriced
 from anabranch.simulate.relative import Row, place, relative, unused_network
 from anabranch.simulate.stage import Stage
-from anabranch.simulate.sweep import learning_table, parse_counts, timing_table, traced_count
+from anabranch.simulate.sweep import answer, learning_table, parse_counts, timing_table, traced_count
 from anabranch.simulate.timing import timed_tasks
 from anabranch.simulate.trace import write_trace
 from anabranch.system.cores import cores
@@ -86,15 +87,34 @@ def main(arguments: Sequence[str]) -> int:
         _forget_time_line(folder)
     _keep_for_the_report(folder, config)
     _announce(*max(stages, key=lambda each: each[0].workers), options)
-    rows: list[Row] = []
-    for run, stage in stages:
-        outcome = _run(run, stage, options, folder, traced=run.workers == traced)
-        rows.append(outcome.row)
-        write_json(folder / "sweep.json", relative(rows))
-        if outcome.ledger:
-            _draw_time_line(outcome.ledger, stage, folder)
-    _conclude(relative(rows), options, cluster, folder)
+    _conclude(_sweep(stages, options, folder, traced), options, cluster, folder)
     return 0
+
+
+def _sweep(
+    stages: Sequence[tuple[ResolvedRun, Stage]], options: SimulateArguments, folder: Path, traced: int
+) -> list[Row]:
+    """One run after another; where they are stopped, the finished ones are shown."""
+    rows: list[Row] = []
+    console = Console()
+    begun = {run.workers for run, _ in stages if (folder / f"workers-{run.workers}").exists()}
+    done = {workers for workers in begun if (folder / f"workers-{workers}/simulation.json").exists()}
+    pace = Pace(len(stages) - len(done), make_display().say)
+    try:
+        for run, stage in stages:
+            outcome = _run(run, stage, options, folder, traced=run.workers == traced)
+            rows.append(outcome.row)
+            write_json(folder / "sweep.json", relative(rows))
+            if run.workers not in done:
+                pace.ended(whole=run.workers not in begun)
+            if outcome.ledger:
+                _draw_time_line(outcome.ledger, stage, folder)
+    except (Interrupted, KeyboardInterrupt):
+        if rows:
+            title = f"So far: {len(rows)} of {counted(len(stages), 'run')}"
+            console.print(timing_table(relative(rows), title, options.target_error))
+        raise
+    return relative(rows)
 
 
 def _checked(options: SimulateArguments) -> Config:
@@ -230,6 +250,8 @@ def _conclude(rows: Sequence[Row], options: SimulateArguments, cluster: Cluster,
     if not options.timing_only:
         say(console, "  and a run's folder for each number of workers")
     write_page(folder, partial(say, console))
+    for line in answer(rows, options.target_error):
+        say(console, line)
 
 
 def _as_begun(config: Config, folder: Path) -> Config:

@@ -1,7 +1,7 @@
 """What a person sees while an experiment goes: its cells, the last one's figure, and the time left."""
 
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn
@@ -11,11 +11,21 @@ from anabranch.system.others import disturbance
 from anabranch.system.output import say
 from anabranch.wording import counted
 
+NOTABLE_SECONDS = 5.0
+DRIFT = 1.5  # a factor by which the time in all must change to be said again
+
 
 class Course:
-    """A bar where there is a terminal, a line for each cell elsewhere."""
+    """A bar where there is a terminal, a line for each cell elsewhere.
 
-    def __init__(self, console: Console) -> None:
+    Args:
+        console: shows it.
+        sample: so many cells must have ended before the time in all is said; None never says it.
+    """
+
+    def __init__(self, console: Console, sample: int | None = None) -> None:
+        self._sample, self._promised, self._warm = sample, 0.0, False
+        self._later, self._later_cost = 0, 0.0
         self._console = console
         columns = (TextColumn("cells"), BarColumn(), MofNCompleteColumn(), TextColumn("{task.fields[left]}"))
         self._bar = Progress(*columns, console=console, disable=not console.is_terminal)
@@ -23,14 +33,26 @@ class Course:
         self._began, self._done, self._all = time.monotonic(), 0.0, 0.0
         self._ended, self._count, self._before, self._disturbed = 0, 0, 0, False
 
+    def expect(self, count: int, cost: float) -> None:
+        """So many cells, of this cost together, will follow those that begin next."""
+        self._later, self._later_cost = count, cost
+
     def begin(self, cells: Sequence[Cell], before: int) -> None:
-        """`cells` are to be run; so many were finished `before`."""
-        self._began, self._all = time.monotonic(), sum(cell.cost for cell in cells)
-        self._count, self._before = len(cells) + before, before
+        """`cells` are to be run, after any earlier ones; so many more were finished `before`."""
+        if not self._ended:
+            self._began = time.monotonic()
+        self._all = self._done + sum(cell.cost for cell in cells) + self._later_cost
+        self._before += before
+        self._count = self._before + self._ended + len(cells) + self._later
         self._bar.start()
-        self._bar.update(self._task, total=self._count, completed=before)
+        self._bar.update(self._task, total=self._count, completed=self._before + self._ended)
         if before:
             self._say(f"{counted(before, 'cell')} finished before, {len(cells)} to run")
+
+    def started(self) -> None:
+        """A cell's process is there. The first has waited for imports, which says nothing of the pace."""
+        if not self._warm:
+            self._began, self._warm = time.monotonic(), True
 
     def waits(self, cell: Cell) -> None:
         """A cell cannot begin yet."""
@@ -40,14 +62,19 @@ class Course:
         """A cell has been finished."""
         self._done += cell.cost
         self._ended += 1
-        left = (time.monotonic() - self._began) / self._done * (self._all - self._done)
-        rest = f"about {in_words(left)} left" if self._done < self._all else "all done"
+        spent, more = time.monotonic() - self._began, self._before + self._ended < self._count
+        left = spent / self._done * (self._all - self._done)
+        rest = f"about {in_words(left)} left" if more else "all done"
         self._bar.update(self._task, advance=1, left=rest)
         number = f"{self._before + self._ended}/{self._count}"
         if not self._disturbed and (disturbed := disturbance(outcome.others)):
             self._disturbed = True  # once is enough
             self._say(f"{cell.name}: {disturbed}")
         self._say(f"{number} {cell.name}{_figure(cell, outcome)}, {in_words(outcome.seconds)}; {rest}")
+        known = self._sample is not None and self._ended >= self._sample
+        if more and known and not self._promised / DRIFT <= spent + left <= self._promised * DRIFT:
+            self._promised = spent + left
+            self._say(f"at this pace, about {in_words(self._promised)} in all")
 
     def end(self) -> None:
         """Leave the terminal as it was."""
@@ -56,6 +83,27 @@ class Course:
     def _say(self, text: str) -> None:
         say(self._bar.console, text)
         self._console.file.flush()
+
+
+class Pace:
+    """Tells the time in all of `count` runs in this process, by the mean of those that have ended."""
+
+    def __init__(self, count: int, tell: Callable[[str], None]) -> None:
+        self._left, self._tell = count, tell
+        self._took: list[float] = []
+        self._began = self._last = time.monotonic()
+
+    def ended(self, *, whole: bool = True) -> None:
+        """A run has ended; one that was resumed is not `whole`, and says nothing of the pace."""
+        now = time.monotonic()
+        self._left -= 1
+        took, self._last = now - self._last, now
+        if not whole:
+            return
+        self._took.append(took)
+        total = now - self._began + self._left * sum(self._took) / len(self._took)
+        if self._left and total >= NOTABLE_SECONDS:
+            self._tell(f"{counted(self._left, 'run')} to go; at this pace, about {in_words(total)} in all")
 
 
 def in_words(seconds: float) -> str:

@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 from statistics import mean, stdev
 from typing import Any, TypeVar
 
-from anabranch.wording import markdown_table
+from anabranch.wording import counted, markdown_table
 
 TEXTS = ("", "series", "how")  # heads of columns that hold no figures
 
@@ -142,6 +142,16 @@ def markdown(table: Comparison) -> str:
     """The table as Markdown."""
     heads, rows = table.cells()
     return f"**{table.name}.** {table.title}\n\n{markdown_table(heads, rows, TEXTS)}"
+
+
+def answer(found: Findings) -> list[str]:
+    """How far ours are from the paper's figures: a line for each table that has both, since their units differ."""
+    lines = []
+    for table in found.tables:
+        if gaps := [abs(one.difference) for one in table.entries if one.difference is not None]:
+            gap = f"{max(gaps):.{table.digits}f} {'points' if table.unit == '%' else table.unit}".rstrip()
+            lines.append(f"{table.name}: ours differ from the paper by up to {gap} ({counted(len(gaps), 'figure')}).")
+    return lines or ["The paper prints no figures for these runs: the tables show ours."]
 
 
 def averages(groups: Sequence[Sequence[float]]) -> tuple[tuple[float, ...], tuple[float, ...]]:

@@ -102,6 +102,7 @@ class Runner:
                 raise Interrupted(signal.SIGINT, f"{cell.name} was not begun")
             process = start(cell, self._folder, self._more)
             self._running.add(process)
+            self._course.started()
         try:
             code = process.wait()
         finally:

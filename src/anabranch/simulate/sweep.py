@@ -9,7 +9,7 @@ from rich.text import Text
 
 from anabranch.errors import UsageError, flag
 from anabranch.simulate.relative import Row, captions, held_out
-from anabranch.wording import digits, seconds_text, visible
+from anabranch.wording import counted, digits, seconds_text, visible
 
 DRAWN = 64  # workers of a time line that people can read
 
@@ -40,6 +40,28 @@ def traced_count(counts: Sequence[int], asked: int | None) -> int:
             f"{flag('trace')} {asked} is none of the numbers of workers ({listed}): name one of them, or 0."
         )
     return asked
+
+
+def answer(rows: Sequence[Row], target: float | None = None) -> list[str]:
+    """Which number of workers is fastest, and at what error: a sentence a line. `rows` are as `relative` makes them."""
+    timed = sorted((row for row in rows if row["seconds_per_epoch"]), key=lambda row: row["workers"])
+    if not timed:
+        return ["No run came to its end."]
+    base, best = timed[0], min(timed, key=lambda row: row["seconds_per_epoch"])
+    gain = "" if best is base else f", {digits(best['speed_up'])} times as fast as on {base['workers']}"
+    epoch = f"{counted(best['workers'], 'worker')}: {seconds_text(best['seconds_per_epoch'])} an epoch"
+    lines = [f"{'Fastest on' if timed[1:] else 'On'} {epoch}{gain}."]
+    if best.get("test_error") is not None:
+        other = "" if best is base else f", against {100 * base['test_error']:.2f} % on {base['workers']}"
+        lines.append(f"The {held_out(rows)} error there is {100 * best['test_error']:.2f} %{other}.")
+    if target is None:
+        return lines
+    goal = f"an error of {100 * target:.2f} %"
+    arrivals = [(row["seconds_to_target"], row["workers"]) for row in rows if row.get("seconds_to_target") is not None]
+    if not arrivals:
+        return [*lines, f"No run reached {goal}."]
+    seconds, workers = min(arrivals)
+    return [*lines, f"First at {goal}: {counted(workers, 'worker')}, after {seconds_text(seconds)}."]
 
 
 def learning_table(rows: Sequence[Row]) -> Table:
