@@ -7,7 +7,9 @@ import importlib
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
+    from anabranch.cli.from_python import compare as compare
     from anabranch.comm import Communicator as Communicator
+    from anabranch.comparison.result import Comparison as Comparison
     from anabranch.data import Dataset as Dataset
     from anabranch.data import load as load
     from anabranch.estimators import BernoulliRBM as BernoulliRBM
@@ -56,6 +58,8 @@ _PUBLIC = {
     **dict.fromkeys(("Dataset", "load"), "anabranch.data"),
     **dict.fromkeys(("Batch", "Step"), "anabranch.types"),
     "Communicator": "anabranch.comm",
+    "compare": "anabranch.cli.from_python",
+    "Comparison": "anabranch.comparison.result",
     "Rule": "anabranch.optim",
 }
 """Where each public name is found."""

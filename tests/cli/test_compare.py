@@ -78,7 +78,7 @@ def test_a_line_search_takes_part_whatever_the_rule_of_the_others(tmp_path: Path
     ("options", "sentence"),
     [
         (["--strategies", "alreduce"], "unknown strategy 'alreduce': did you mean 'allreduce'?"),
-        (["--strategies", "averaging --evry 4"], "Unrecognized options: --evry"),
+        (["--strategies", "averaging --evry 4"], "'evry': did you mean 'every'?"),
         (["--strategies", "allreduce --every 4"], "--every 4 does not go with --strategy allreduce"),
         (
             ["--strategies", "averaging --epochs 4"],

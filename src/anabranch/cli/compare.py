@@ -1,8 +1,10 @@
 """`anabranch compare`: several strategies on one network and one data set, on equal terms."""
 
 import dataclasses
+import io
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import redirect_stderr
 from functools import partial
 from pathlib import Path
 from typing import Annotated, Any
@@ -14,25 +16,30 @@ from rich.text import Text
 
 from anabranch.cli.options import Arguments, SimulateArguments, as_config, parse
 from anabranch.cli.pages import text_table, write_page
+from anabranch.cli.study import time_alone
 from anabranch.cluster import load_cluster
 from anabranch.cluster.tables import tables
 from anabranch.cluster.toml import from_tables, is_same
-from anabranch.comparison.cells import check_own, shared_words, tuning_cell
+from anabranch.comparison.cells import check_own, final_cell, shared_words, tuning_cell
 from anabranch.comparison.ranking import answer
-from anabranch.comparison.study import Runs, Study, compare
-from anabranch.comparison.tables import Sheet, all_sheets
-from anabranch.comparison.terms import Equal, Terms, contenders
+from anabranch.comparison.result import Comparison
+from anabranch.comparison.study import Study, compare
+from anabranch.comparison.tables import Sheet, all_sheets, so_far
+from anabranch.comparison.terms import Contender, Equal, Terms, contenders
+from anabranch.comparison.timing import by_time
 from anabranch.comparison.writing import notes, write
 from anabranch.data import TODAY, Dataset, Rules
-from anabranch.errors import CheckpointError, Interrupted, UsageError
-from anabranch.experiments.cell import Cell, Outcome
-from anabranch.experiments.course import Course
+from anabranch.errors import CheckpointError, Interrupted, UsageError, unknown_name
+from anabranch.experiments.cell import Cell, Outcome, finished
+from anabranch.experiments.course import Course, Pace
 from anabranch.experiments.runner import Runner
-from anabranch.options.config import Config, RunOptions, Steps
+from anabranch.options.checks import check_before_launch
+from anabranch.options.config import GROUP_OF, Config, RunOptions, Steps
 from anabranch.options.tables import stored_config, updated
 from anabranch.records.folder import RunFolder
 from anabranch.records.progress import Silence, make_display
-from anabranch.simulate.relative import unused_network
+from anabranch.simulate.plan import make_stage, unpriced
+from anabranch.simulate.relative import Row, unused_network
 from anabranch.system.cores import cores
 from anabranch.system.files import make_folder, write_json
 from anabranch.system.launch import find_mpirun
@@ -57,6 +64,7 @@ differences are beyond the noise, and whether to distribute at all. --epochs, --
   anabranch compare
   anabranch compare --strategies allreduce,averaging,downpour,easgd --workers 8 --data mnist --cluster ethernet-1g
   anabranch compare --strategies "averaging --every 16,averaging --every 64,bmuf" --workers 16 --tasks-per-node 4
+  anabranch compare --timing-only --workers 16 --tasks-per-node 1
   anabranch compare --world mpi --workers 2 --strategies allreduce,averaging --target-error 0.05
 """
 
@@ -79,6 +87,8 @@ class CompareArguments(Arguments):
     """examples: all see as many. time: all have as long as one process needs for --epochs."""
     target_error: Annotated[float | None, tyro.conf.arg(metavar="FLOAT")] = None
     """The race's goal (0.05 is 5 %); a tenth above one process's worst seed unless given."""
+    timing_only: bool = False
+    """Rank by predicted time, without training: no errors, no tuning, no seeds and no files."""
     jobs: Annotated[int | None, tyro.conf.arg(metavar="INT")] = None
     """Simulated runs at the same time, each on one core; as many as this process may use unless given."""
 
@@ -89,26 +99,106 @@ def main(arguments: Sequence[str]) -> int:
     Raises:
         AnabranchError: every foreseen failure.
     """
-    if started_ranks():
-        raise UsageError("anabranch compare starts MPI by itself: start it without mpirun or srun.")
-    options = parse(arguments, "anabranch compare", DESCRIPTION, CompareArguments, _usual())
-    folder, jobs, console = Path(options.run.out or "comparison"), options.jobs or cores(), Console()
-    RunFolder(folder).check_no_run()
-    terms = _terms(options, folder)
-    terms, more = _keep(terms, folder)
-    _announce(terms, options, console)
-    try:
-        with StopFlag().listening(announce=False) as flag:
-            study = compare(terms, options.target_error, _runs(folder / "cells", jobs, console, flag, more))
-    except Interrupted as error:
-        sentence = f"stopped; finished runs are kept: go on with the same command and --out {quoted(folder)}"
-        raise Interrupted(error.exit_code - 128, sentence) from error
-    write(study, folder)
-    _show(study, folder, console)
+    options, console = parse(arguments, "anabranch compare", DESCRIPTION, CompareArguments, usual_options()), Console()
+    tell = partial(say, console)
+    if options.timing_only:
+        for line in str(timed(options, tell)).splitlines():
+            tell(line)
+    else:
+        folder = Path(options.run.out or "comparison")
+        _show(studied(options, folder, console, tell), folder, console)
     return 0
 
 
-def _usual() -> Config:
+def studied(options: CompareArguments, folder: Path, console: Console, tell: Callable[[str], None]) -> Study:
+    """Run the comparison in `folder`, or go on with it, and write its files. `tell` says what may name options.
+
+    Raises:
+        AnabranchError: every foreseen failure.
+    """
+    RunFolder(folder).check_no_run()
+    terms, config = _terms(options, folder)
+    _check_contenders(terms, load_data(config, make_display()))
+    terms, more = _keep(terms, folder)
+    _announce(terms, tell)
+    _tell_unused_network(options, tell)
+    jobs, planned, flag = options.jobs or cores(), _planned(terms), StopFlag()
+    course = Course(console, sample=len(terms.contenders))
+    asked: list[Cell] = []
+
+    def run(cells: Sequence[Cell]) -> Mapping[str, Outcome]:
+        asked.extend(cells)
+        later = len(planned) - len(asked)
+        course.expect(later, later * sum(planned) / len(planned))
+        return Runner(folder / "cells", jobs, course, flag, more).run(cells)
+
+    try:
+        with flag.listening(announce=False):
+            study = compare(terms, options.target_error, run)
+    except Interrupted as error:
+        if known := {cell.name: done for cell in asked if (done := finished(cell, folder / "cells"))}:
+            console.print(_for_terminal(so_far(terms.contenders, known)))
+        tell(f"{len(known)} of {len(planned)} runs finished")
+        sentence = f"stopped; finished runs are kept: go on with the same command and --out {quoted(folder)}"
+        raise Interrupted(error.exit_code - 128, sentence) from error
+    write(study, folder)
+    return study
+
+
+def _planned(terms: Terms) -> list[float]:
+    """The cost of each run, as far as it is known before the first."""
+    counts = {one: (terms.budget if one.tuned else 1) + terms.seeds for one in terms.contenders}
+    return [tuning_cell(terms, one, terms.rate).cost for one, count in counts.items() for _ in range(count)]
+
+
+def timed(options: CompareArguments, tell: Callable[[str], None]) -> Comparison:
+    """Predict the time of each contender's final run.
+
+    Raises:
+        AnabranchError: every foreseen failure.
+    """
+    _check_timing(options)
+    terms, config = _terms(options, None)
+    dataset, cluster = load_data(config.changed(validation_fraction=0.0), make_display()), load_cluster(options.cluster)
+    rows: dict[str, Row] = {}
+    stages = {}
+    for one in terms.contenders:
+        own = _config_of(one, final_cell(terms, one, terms.rate, 0, 1.0))
+        own = own.changed(world="simulated", rules=terms.rules, steps=terms.steps)
+        check_before_launch(own)
+        run = resolve(own, dataset, 1, Silence())
+        if any(phase and phase.entry.minimises for phase in (run.training, run.finetuning)):
+            rows[one.name] = {"outcome": "a line search depends on what it learns"}
+        else:
+            stages[one.name] = run, make_stage(run, cluster, options.tasks_per_node)
+    tell(f"timing {counted(terms.epochs, 'epoch')} on {options.parallel.workers} workers of {cluster.name}")
+    _tell_unused_network(options, tell)
+    if missing := unpriced(run, cluster):
+        tell(missing)
+    pace = Pace(len(stages), tell)
+    try:
+        for name, (run, stage) in stages.items():
+            rows[name] = time_alone(run, stage, traced=False, display=Silence()).row
+            pace.ended()
+    except (Interrupted, KeyboardInterrupt):
+        for line in by_time(rows).table.splitlines() if rows else ():
+            tell(line)
+        raise
+    return by_time(rows)
+
+
+def _check_timing(options: CompareArguments) -> None:
+    for given, option, why in (
+        (options.parallel.world == "mpi", "--world mpi", "is simulated"),
+        (options.target_error is not None, "--target-error", "knows no errors"),
+        (options.equal == "time", "--equal time", "gives all the same epochs"),
+        (bool(options.run.out), "--out", "writes no files"),
+    ):
+        if given:
+            raise UsageError(f"timing alone {why}: drop {option}, or --timing-only.")
+
+
+def usual_options() -> Config:
     """Defaults that end in minutes where those of `train` would take hours, times all strategies, rates and seeds."""
     config = Config()
     return config.changed(
@@ -116,21 +206,21 @@ def _usual() -> Config:
     )
 
 
-def _terms(options: CompareArguments, folder: Path) -> Terms:
-    """The terms of the comparison, checked.
+def _terms(options: CompareArguments, folder: Path | None) -> tuple[Terms, Config]:
+    """The terms of the comparison, and the options that all its runs share.
 
     Raises:
         UsageError: an option is wrong, or another comparison is in `folder`.
     """
     _check(options)
-    before, world = _terms_before(folder), options.parallel.world
+    before, world = _terms_before(folder) if folder else None, options.parallel.world
     usual: Steps = "suited" if before is None else before.get("steps", "plain")
     steps = usual if options.training.steps == "auto" else options.training.steps
     options = dataclasses.replace(options, training=dataclasses.replace(options.training, steps=steps))
     rules: Rules = TODAY if before is None else before.get("rules", 1)
-    config = updated(as_config(options), {"run": {"rules": rules}}, str(folder / TERMS))
+    config = updated(as_config(options), {"run": {"rules": rules}}, str((folder or Path()) / TERMS))
     asked = config.training.dtype
-    precision = (_dtype_before(folder) if asked == "auto" else None) or decided(asked, print)
+    precision = (_dtype_before(folder) if folder and asked == "auto" else None) or decided(asked, print)
     terms = Terms(
         contenders=contenders(options.strategies, options.parallel.workers),
         world="mpi" if world == "mpi" else "simulated",
@@ -147,12 +237,13 @@ def _terms(options: CompareArguments, folder: Path) -> Terms:
         rules=rules,
         steps=steps,
     )
-    _check_contenders(terms, load_data(config, make_display()))
-    return terms
+    return terms, config
 
 
 def _check(options: CompareArguments) -> None:
     world, target = options.parallel.world, options.target_error
+    if started_ranks():
+        raise UsageError("anabranch compare starts MPI by itself: start it without mpirun or srun.")
     if options.resume is not None:
         raise UsageError("anabranch compare resumes by itself: start it again with the same --out.")
     if options.training.patience is not None or options.training.keep == "best":
@@ -163,7 +254,7 @@ def _check(options: CompareArguments) -> None:
         raise UsageError(f"--target-error is a fraction between 0 and 1, not {target}: write 0.05 for 5 %.")
     if world not in ("simulated", "mpi"):
         raise UsageError(f"anabranch compare has no --world {world}: simulated or mpi.")
-    usual = _usual()
+    usual = usual_options()
     if options.parallel.strategy != usual.parallel.strategy:
         raise UsageError(f"anabranch compare has no --strategy: write --strategies {options.parallel.strategy},….")
     if options.training.seed != usual.training.seed:
@@ -174,7 +265,7 @@ def _check(options: CompareArguments) -> None:
         raise UsageError("anabranch compare has no --split auto, which is for one strategy: give a number of ranks.")
     if options.parallel.workers < 2:
         raise UsageError(f"nothing is distributed on {options.parallel.workers} worker: give --workers 2 or more.")
-    if options.model.description.kind == "dbn" and not options.finetuning.finetune_epochs:
+    if options.model.description.kind == "dbn" and not (options.finetuning.finetune_epochs or options.timing_only):
         raise UsageError("no labels are learnt with --finetune-epochs 0, and errors are compared: give 1 or more.")
     if world == "mpi":
         if (options.cluster, options.tasks_per_node) != (CompareArguments.cluster, CompareArguments.tasks_per_node):
@@ -189,10 +280,30 @@ def _check_contenders(terms: Terms, dataset: Dataset) -> None:
     if not dataset.classes:
         raise UsageError(f"errors are compared, but {dataset.name} has no labels: give data with labels.")
     for contender in terms.contenders:
-        check_own(contender.options, contender.name)
-        first, *rest = tuning_cell(terms, contender, terms.rate).arguments
-        kind = SimulateArguments if first == "simulate" else Arguments
-        resolve(as_config(parse(rest, f"anabranch {first}", "", kind)), dataset, 1, make_display())
+        resolve(_config_of(contender, tuning_cell(terms, contender, terms.rate)), dataset, 1, make_display())
+
+
+def _config_of(contender: Contender, cell: Cell) -> Config:
+    """The options of a run of `contender`.
+
+    Raises:
+        UsageError: one of its own is wrong.
+    """
+    check_own(contender.options, contender.name)
+    first, *rest = cell.arguments
+    kind = SimulateArguments if first == "simulate" else Arguments
+    try:
+        with redirect_stderr(io.StringIO()):  # tyro would speak of a command that nobody has typed
+            return as_config(parse(rest, f"anabranch {first}", "", kind))
+    except SystemExit:
+        known = [name.replace("_", "-") for name in GROUP_OF]
+        for word in contender.options:
+            name = word[2:].partition("=")[0].replace("_", "-").removeprefix("no-")
+            if word.startswith("--") and name not in known:
+                raise unknown_name(f"option of {contender.strategy}", name, known) from None
+        raise UsageError(
+            f"'{contender.name}' has a wrong or missing value: see the options in  anabranch train --help"
+        ) from None
 
 
 def _dtype_before(folder: Path) -> str | None:
@@ -283,24 +394,19 @@ def _place(options: CompareArguments) -> tuple[str, ...]:
     return ("--cluster", options.cluster, *spread)
 
 
-def _runs(folder: Path, jobs: int, console: Console, flag: StopFlag, more: Sequence[str]) -> Runs:
-    def run(cells: Sequence[Cell]) -> Mapping[str, Outcome]:
-        return Runner(folder, jobs, Course(console), flag, more).run(cells)
-
-    return run
-
-
-def _announce(terms: Terms, options: CompareArguments, console: Console) -> None:
+def _announce(terms: Terms, tell: Callable[[str], None]) -> None:
     names = ", ".join(one.name for one in terms.contenders)
-    runs = len(terms.contenders) * (terms.budget + terms.seeds)
     each = f"{counted(terms.budget, 'learning rate')} and {counted(terms.seeds, 'seed')}"
-    say(console, f"{names}: up to {each} each, {runs} runs at most")
-    if terms.world == "simulated":
+    tell(f"{names}: up to {each} each, {len(_planned(terms))} runs at most")
+
+
+def _tell_unused_network(options: CompareArguments, tell: Callable[[str], None]) -> None:
+    if options.parallel.world == "simulated":
         cluster = load_cluster(options.cluster)
         together = cluster.nodes.count > 1 and cluster.nodes.cores >= options.parallel.workers
         if options.tasks_per_node is None and together:
             for line in unused_network(options.parallel.workers, cluster.name):
-                say(console, line)
+                tell(line)
 
 
 def _show(study: Study, folder: Path, console: Console) -> None:
@@ -308,10 +414,10 @@ def _show(study: Study, folder: Path, console: Console) -> None:
         console.print(_for_terminal(sheet))
     for note in notes(study):
         say(console, note)
-    console.print(Text(answer(study.places, study.target, study.equal_seconds), style="bold"), soft_wrap=True)
     say(console, f"results in {folder}:")
     say(console, "  comparison.md, comparison.json, curves.png, cells/")
     write_page(folder, partial(say, console))
+    say(console, answer(study.places, study.target, study.equal_seconds))
 
 
 def _for_terminal(sheet: Sheet) -> Table:

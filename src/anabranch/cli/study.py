@@ -10,7 +10,7 @@ from anabranch.comm.ledger import Ledger
 from anabranch.errors import CheckpointError, Interrupted, PeerLost
 from anabranch.records.checkpoint import load_world
 from anabranch.records.folder import RunFolder
-from anabranch.records.progress import make_display
+from anabranch.records.progress import Display, make_display
 from anabranch.simulate.relative import FINISHED, Row
 from anabranch.simulate.rows import learning_row, seconds_to_target, timing_row
 from anabranch.simulate.stage import Stage
@@ -31,13 +31,13 @@ class SweepResult:
     ledger: Ledger | None
 
 
-def time_alone(run: ResolvedRun, stage: Stage, *, traced: bool) -> SweepResult:
+def time_alone(run: ResolvedRun, stage: Stage, *, traced: bool, display: Display | None = None) -> SweepResult:
     """Go through `run` without the mathematics.
 
     Raises:
         UsageError: when a task ends depends on what it learns.
     """
-    display = make_display()
+    display = display or make_display()
     display.say(f"{counted(stage.workers, 'simulated worker')}, timing only")
     timing = Timing(run, timed_tasks(run, stage.loads), stage, display)
     world = stage.world(spans=SPANS if traced else 0)

@@ -91,7 +91,8 @@ def _tune(terms: Terms, run: Runs) -> dict[str, Trials]:
     runs: dict[str, dict[float, LearningCurve]] = {one.name: {} for one in terms.contenders}
     while wanted := [(one, rate) for one in terms.contenders for rate in _wanted(terms, one, runs[one.name])]:
         cells = {(one.name, rate): tuning_cell(terms, one, rate) for one, rate in wanted}
-        outcomes = run(list(cells.values()))
+        # Rate after rate: every contender's pace is then known early, and with it the time in all.
+        outcomes = run([cells[key] for key in sorted(cells, key=lambda key: key[1])])
         for (name, rate), cell in cells.items():
             runs[name][rate] = learning_curve(outcomes[cell.name])
     return {name: Trials(_errors(tried), tried[best_rate(_errors(tried))]) for name, tried in runs.items()}

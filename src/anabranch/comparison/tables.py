@@ -1,13 +1,16 @@
 """The figures of a comparison as tables: for a terminal, as Markdown, and as data."""
 
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from textwrap import wrap
 
+from anabranch.comparison.curves import learning_curve
 from anabranch.comparison.ranking import Place, speed_up
 from anabranch.comparison.statistics import Interval, interval
 from anabranch.comparison.study import Study
 from anabranch.comparison.terms import ALONE, Contender
+from anabranch.experiments.cell import Outcome
 from anabranch.strategies import CATALOGUE
 from anabranch.wording import markdown_table
 
@@ -29,6 +32,29 @@ def all_sheets(study: Study) -> list[Sheet]:
 def markdown(sheet: Sheet) -> str:
     """The table as Markdown."""
     return f"**{sheet.title}**\n\n{markdown_table(sheet.heads, sheet.rows, sheet.heads[:1])}"
+
+
+def plain(sheet: Sheet) -> str:
+    """The table as text, without its title; long heads take several lines."""
+    heads = [wrap(head, 14) for head in sheet.heads]
+    height = max(map(len, heads))
+    rows = [*zip(*([""] * (height - len(head)) + head for head in heads), strict=True), *sheet.rows]
+    first, *widths = (max(map(len, column)) for column in zip(*rows, strict=True))
+    return "\n".join("  ".join([name.ljust(first), *map(str.rjust, cells, widths)]).rstrip() for name, *cells in rows)
+
+
+def so_far(contenders: Sequence[Contender], outcomes: Mapping[str, Outcome]) -> Sheet:
+    """What the finished runs of a stopped comparison have found, by the names of their cells. It ranks nobody."""
+
+    def errors(prefix: str) -> list[float]:
+        return [100 * learning_curve(done).final for name, done in outcomes.items() if name.startswith(prefix)]
+
+    rows = []
+    for one in contenders:
+        tried, final = errors(f"{one.slug}-rate-"), errors(f"{one.slug}-seed-")
+        best = f"{min(tried):.2f}" if tried else ""
+        rows.append((one.name, str(len(tried)), best, str(len(final)), _mean(final, "{:.2f}")))
+    return Sheet("So far", ("", "rates tried", "best validation error, %", "seeds", "test error, %"), tuple(rows))
 
 
 def _ranking(study: Study) -> Sheet:

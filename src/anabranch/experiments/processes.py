@@ -6,10 +6,12 @@ import runpy
 import signal
 import sys
 import threading
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from multiprocessing import forkserver
 from multiprocessing.connection import Connection
 from pathlib import Path
+from types import ModuleType
 
 from anabranch.report.wanted import PAGES
 
@@ -20,6 +22,7 @@ PRELOADED = "anabranch.cli.preloaded"
 """By its name, as `python -m anabranch` would be: an experiment is above the commands, and imports none."""
 
 _context = multiprocessing.get_context("forkserver")
+_starting = threading.Lock()
 
 
 class CellProcess:
@@ -36,7 +39,8 @@ class CellProcess:
         self._said, self._ended = said, threading.Event()
         given = (list(arguments), dict(os.environ | ONE_CORE | {PAGES: "none"}), Path.cwd(), said.absolute(), ours)
         self._process = _context.Process(target=_run, args=given, daemon=True)
-        self._process.start()
+        with _without_main():
+            self._process.start()
         ours.close()
 
     @property
@@ -75,6 +79,19 @@ class CellProcess:
         """End it at once, without a word to what it has started."""
         if not self.ended(0):
             self._process.kill()
+
+
+@contextmanager
+def _without_main() -> Iterator[None]:
+    """Hide the main module: multiprocessing would run a user's script again in each cell, which needs none of it."""
+    with _starting:
+        main, stand_in = sys.modules["__main__"], ModuleType("__main__")
+        vars(stand_in).update(vars(main), __spec__=None, __file__=None)  # other threads still find its names
+        sys.modules["__main__"] = stand_in
+        try:
+            yield
+        finally:
+            sys.modules["__main__"] = main
 
 
 def _start_server() -> None:

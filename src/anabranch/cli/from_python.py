@@ -1,0 +1,135 @@
+"""`anabranch.compare`: the command as a function. It is here since a comparison's runs are commands."""
+
+import dataclasses
+import itertools
+import os
+import re
+import reprlib
+import tempfile
+import time
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Any, get_args, get_type_hints
+
+import numpy as np
+from rich.console import Console
+from typeguard import TypeCheckError, check_type
+
+from anabranch.cli.compare import STRATEGIES, TERMS, WORKERS, CompareArguments, studied, timed, usual_options
+from anabranch.cli.options import parse
+from anabranch.cli.pages import write_page
+from anabranch.comparison.given import as_options
+from anabranch.comparison.result import Comparison, of_study
+from anabranch.errors import AnabranchError, Interrupted, UsageError, unknown_name
+from anabranch.options.config import GROUP_OF
+from anabranch.system.output import say
+
+_HINTS = get_type_hints(CompareArguments)
+_OWN = {name: hint for name, hint in _HINTS.items() if name not in GROUP_OF.values()}
+_TYPES = {name: hint for group in set(GROUP_OF.values()) for name, hint in get_type_hints(_HINTS[group]).items()} | _OWN
+_FLAG = r"(?<![\w/-])--(?P<name>[a-z][a-z-]*)(?: (?P<value>\d+(?:\.\d+)?|mpi|simulated|best|auto|time)\b)?"
+
+
+def compare(
+    data: Any = "digits",
+    strategies: str | Sequence[str] = STRATEGIES,
+    *,
+    workers: int = WORKERS,
+    out: str | os.PathLike[str] | None = None,
+    **options: Any,
+) -> Comparison:
+    """Tune strategies with the same budget and rank them, as `anabranch compare` does.
+
+    Args:
+        data: a data set's name, a path, arrays `(x, y)`, or a DataFrame. The last two are copied into the folder.
+        strategies: names, each perhaps with options of its own: `["allreduce", "averaging --every 16"]`.
+        workers: of each strategy. One process always takes part as well.
+        out: the folder; a new one in `runs` unless given. The same call with the same folder resumes.
+        **options: those of the command, such as `epochs=5`, `cluster="ethernet-1g"` or `timing_only=True`.
+
+    Raises:
+        UsageError: an option is wrong, or another comparison is in `out`.
+        DataError: the data cannot be used.
+        Interrupted: by Ctrl-C; finished runs are kept.
+        AnabranchError: a run failed.
+    """
+    given = _checked({"strategies": strategies, "workers": workers, "out": out, **options})
+    spell = partial(_in_python, strategies=given.get("strategies", ""))
+    console, folder = Console(force_jupyter=False), Path(given.get("out") or _new_folder())
+
+    def tell(text: str) -> None:
+        say(console, spell(text))
+
+    try:
+        if given.get("timing_only"):
+            with tempfile.TemporaryDirectory() as place, as_options(data, Path(place), Path(place, TERMS)) as read:
+                return timed(_arguments(read | given), tell)
+        with as_options(data, folder, folder / TERMS) as read:
+            study = studied(_arguments(read | given), folder, console, tell)
+    except AnabranchError as error:
+        resumes = isinstance(error, Interrupted) and not given.get("timing_only")
+        again = f"stopped; finished runs are kept: go on by the same call with out={str(folder)!r}."
+        error.args = (again if resumes else spell(error.in_python()),)
+        raise
+    tell(f"results in {folder}")
+    write_page(folder, tell)
+    return of_study(study, folder)
+
+
+def _new_folder() -> Path:
+    base = time.strftime("runs/comparison-%Y%m%d-%H%M%S")
+    return next(path for n in itertools.count() if not (path := Path(f"{base}-{n}" if n else base)).exists())
+
+
+def _checked(options: Mapping[str, Any]) -> dict[str, Any]:
+    """The options that have a value, in the types that the command has."""
+    for name in options.keys() - _TYPES.keys():
+        raise unknown_name("option", name, _TYPES)
+    return {name: _value(name, value) for name, value in options.items() if value is not None}
+
+
+def _value(name: str, given: Any) -> Any:
+    value, hint = given, _TYPES[name]
+    if isinstance(value, os.PathLike):
+        value = os.fspath(value)
+    elif isinstance(value, np.generic):
+        value = value.item()
+    elif isinstance(value, list | tuple) and all(isinstance(item, str) for item in value):
+        value = ",".join(value)
+    kinds = get_args(hint) or (hint,)
+    with suppress(TypeCheckError):
+        check_type(value, hint)
+        if bool in kinds or not isinstance(value, bool):  # to Python a bool is an int
+            return float(value) if type(value) is int and float in kinds and int not in kinds else value
+    raise UsageError(f"{name}={reprlib.repr(given)} does not fit: give {_wanted(hint)}.")
+
+
+def _wanted(hint: Any) -> str:
+    if kinds := get_args(hint):
+        return " or ".join(_wanted(kind) for kind in kinds if kind is not type(None))
+    return {int: "a whole number", float: "a number", bool: "True or False", str: "text, as to the command"}.get(
+        hint, repr(hint)
+    )
+
+
+def _arguments(given: Mapping[str, Any]) -> CompareArguments:
+    sources = [f"--{name}={given[name]}" for name in ("preset", "config", "model") if name in given]  # of defaults
+    start = parse(sources, "anabranch compare", "", CompareArguments, usual_options())
+    changed = start.changed(**{name: value for name, value in given.items() if name not in _OWN})
+    return dataclasses.replace(changed, **{name: value for name, value in given.items() if name in _OWN})
+
+
+def _in_python(sentence: str, strategies: str) -> str:
+    """`sentence` with keywords for flags; but a strategy's own options and a run's command are words here, too."""
+    kept = [re.escape(" ".join(one.split())) for one in strategies.split(",") if "--" in one]
+    pattern = "|".join([*kept, "its command was .*", _FLAG])
+    return re.sub(pattern, _keyword, sentence).replace("anabranch compare", "anabranch.compare")
+
+
+def _keyword(found: re.Match[str]) -> str:
+    name, value = (found["name"] or "").replace("-", "_"), found["value"]
+    if name not in _TYPES:
+        return found[0]
+    return name if value is None else f"{name}={value if value[0].isdigit() else repr(value)}"
