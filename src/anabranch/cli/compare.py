@@ -248,6 +248,8 @@ def _check(options: CompareArguments) -> None:
         raise UsageError("anabranch compare resumes by itself: start it again with the same --out.")
     if options.training.patience is not None or options.training.keep == "best":
         raise UsageError("anabranch compare trains all for as long: leave out --patience and --keep best.")
+    if options.run.max_seconds is not None:
+        raise UsageError("anabranch compare trains all for as long: leave out --max-seconds, and give fewer --epochs.")
     if options.jobs is not None and options.jobs < 1:
         raise UsageError(f"--jobs must be 1 or more, not {options.jobs}.")
     if target is not None and not 0 < target < 1:
@@ -278,7 +280,7 @@ def _check(options: CompareArguments) -> None:
 def _check_contenders(terms: Terms, dataset: Dataset) -> None:
     """What is wrong with a strategy's own options must not come out after hours."""
     if not dataset.classes:
-        raise UsageError(f"errors are compared, but {dataset.name} has no labels: give data with labels.")
+        raise UsageError(f"errors are compared, but {dataset.name} has no classes: give data with such labels.")
     for contender in terms.contenders:
         resolve(_config_of(contender, tuning_cell(terms, contender, terms.rate)), dataset, 1, make_display())
 

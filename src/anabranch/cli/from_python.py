@@ -115,7 +115,9 @@ def _wanted(hint: Any) -> str:
 
 
 def _arguments(given: Mapping[str, Any]) -> CompareArguments:
-    sources = [f"--{name}={given[name]}" for name in ("preset", "config", "model") if name in given]  # of defaults
+    sources = [
+        f"--{name}={given[name]}" for name in ("preset", "config", "model", "target") if name in given
+    ]  # of defaults
     start = parse(sources, "anabranch compare", "", CompareArguments, usual_options())
     changed = start.changed(**{name: value for name, value in given.items() if name not in _OWN})
     return dataclasses.replace(changed, **{name: value for name, value in given.items() if name in _OWN})

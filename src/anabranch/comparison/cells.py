@@ -82,7 +82,8 @@ _GROUPS_OF_ALL = ("data", "model", "run")
 
 def shared_words(config: Config) -> tuple[str, ...]:
     """What `config` asks for beyond the defaults of `anabranch train`, without the options in OWN."""
-    usual = with_usual(Config(), config.model.model)
+    usual = with_usual(Config(), config.model.model, config.data.target)
+    usual = usual.changed(model="mlp") if config.data.target else usual
     changed = [name for name in GROUP_OF if name not in OWN and config[name] != usual[name]]
     return tuple(word for name in changed for word in _words(name, config[name]))
 

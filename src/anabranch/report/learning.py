@@ -131,7 +131,11 @@ def time_charts(runs: Sequence[Run]) -> list[Chart]:
     for run in begun:
         found = [e for e in run.epochs if ("test_error" in e if tested else last_task(run, e, quantity))]
         errors = percent(found) if tested else [line["error"] for line in found]
-        series += [Series(run.name, times(run, found, virtual=virtual), errors)] if found else []
+        series += (
+            [Series(run.name if len(runs) > 1 else found[-1]["task"], times(run, found, virtual=virtual), errors)]
+            if found
+            else []
+        )
     if not any(len(one.x) > 1 for one in series):
         return []
     clock = Axis("virtual seconds" if virtual else "seconds of training")

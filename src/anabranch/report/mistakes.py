@@ -93,7 +93,7 @@ def confusion_chart(confusion: Sequence[Sequence[int]], names: Sequence[str] | N
     wrong = [[None if i == j or not n else n for j, n in enumerate(row)] for i, row in enumerate(confusion)]
     right = [[n if i == j else None for j, n in enumerate(row)] for i, row in enumerate(confusion)]
     written = len(classes) <= MOST_WRITTEN
-    shape = layout(Axis("taken for"), Axis("is")) | {"height": SIDE, "hovermode": "closest"}
+    shape = layout(Axis("predicted class"), Axis("true class")) | {"height": SIDE, "hovermode": "closest"}
     shape["xaxis"] |= {"type": "category", "showgrid": False, "side": "bottom", "constrain": "domain"}
     shape["yaxis"] |= {"type": "category", "showgrid": False, "autorange": "reversed", "constrain": "domain"}
     traces = [_cells("mistakes", wrong, classes, written), _cells("right", right, classes, written)]

@@ -82,7 +82,7 @@ def tiles(run: Run) -> tuple[Tile, ...]:
         time,
         rate,
         workers,
-        Tile("Epochs", str(total), f"{epochs} of {counted(len(summary['tasks']), 'task')}"),
+        Tile("Epochs", str(total), f"{epochs} of {len(summary['tasks'])} tasks" if summary["tasks"][1:] else ""),
     )
 
 
