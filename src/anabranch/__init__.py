@@ -17,6 +17,9 @@ if TYPE_CHECKING:
     from anabranch.estimators import DBNClassifier as DBNClassifier
     from anabranch.estimators import MLPClassifier as MLPClassifier
     from anabranch.estimators import MLPRegressor as MLPRegressor
+    from anabranch.evaluation.partition import LogPartition as LogPartition
+    from anabranch.evaluation.partition import log_partition as log_partition
+    from anabranch.finished.density import Density as Density
     from anabranch.finished.predictor import Predictor as Predictor
     from anabranch.fitting import Epoch as Epoch
     from anabranch.fitting import Fit as Fit
@@ -65,6 +68,8 @@ _PUBLIC = {
     "Predictor": "anabranch.finished.predictor",
     "compare": "anabranch.cli.from_python",
     "Comparison": "anabranch.comparison.result",
+    "Density": "anabranch.finished.density",
+    **dict.fromkeys(("LogPartition", "log_partition"), "anabranch.evaluation.partition"),
     "Rule": "anabranch.optim",
 }
 """Where each public name is found."""

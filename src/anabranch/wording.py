@@ -6,6 +6,7 @@ import shlex
 from collections.abc import Container, Iterable, Mapping, Sequence
 from pathlib import Path
 from textwrap import wrap
+from typing import Any
 
 UNITS = (("s", 1.0), ("ms", 1e3), ("µs", 1e6), ("ns", 1e9))
 
@@ -60,6 +61,22 @@ def regression_text(scores: Mapping[str, float | None]) -> str:
     """For example 'R² 0.812, mean absolute error 31,200'."""
     r2 = "unknown" if scores["r2"] is None else f"{scores['r2']:.3f}"
     return f"R² {r2}, mean absolute error {amount(scores['mean_absolute_error'])}"
+
+
+def likelihood_lines(figures: Mapping[str, Any]) -> list[str]:
+    """A line for each part of what `anabranch.evaluation.likelihood` has found."""
+    what, lines = "log-likelihood at least" if figures["bound"] else "log-likelihood", []
+    for name, part in figures["parts"].items():
+        nats, low, high = ("unknown" if one is None else f"{one:.2f}" for one in (part["nats"], *part["interval"]))
+        how = (
+            "in doubt"
+            if not figures["quotable"]
+            else f"{low} to {high}"
+            if figures["log_partition"]["runs"]
+            else "exact Z"
+        )
+        lines.append(f"{name} {what} {nats} nats an example ({how})")
+    return lines
 
 
 def seconds_text(seconds: float) -> str:

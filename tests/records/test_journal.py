@@ -38,7 +38,7 @@ def test_measuring_the_test_error_does_not_count(
         clock.now += 7.0
         return 0.5
 
-    journal.test = lambda: {"test_error": measured()}
+    journal.test = lambda _: {"test_error": measured()}
     journal.begin("training", 3, 1, 0)
     for epoch in range(3):
         clock.now += 3.0

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, Any, Literal
 
 import torch
 import tyro
@@ -11,12 +11,15 @@ from torch import nn
 
 from anabranch.cli.figures import fit_data, fit_lines, judgement_data, judgement_lines, mistake_lines, score_lines
 from anabranch.cli.finished import alone, check_spared, use_threads
-from anabranch.data import Scale, check_unit_interval
+from anabranch.data import Examples, Scale, check_unit_interval
 from anabranch.data.pictures import check_taken
 from anabranch.errors import UsageError
 from anabranch.evaluation.judgement import judge
+from anabranch.evaluation.likelihood import likelihood
 from anabranch.evaluation.measures import CHUNK, layer_fits
+from anabranch.evaluation.partition import RUNS, STEPS
 from anabranch.evaluation.regression import regress
+from anabranch.finished.density import generative_model
 from anabranch.finished.learnt import class_names
 from anabranch.finished.predicting import predictions
 from anabranch.finished.selection import Part, Selection, other_part, own_part
@@ -26,10 +29,11 @@ from anabranch.options.config import Config
 from anabranch.records.gallery import locate
 from anabranch.records.progress import make_display, with_progress
 from anabranch.seeding import generator
+from anabranch.system.cores import cores, useful_threads
 from anabranch.system.files import make_folder, write_json, write_text
 from anabranch.training.trial import shape_taken
 from anabranch.types import Batch
-from anabranch.wording import counted, regression_text
+from anabranch.wording import COLUMNS, counted, likelihood_lines, regression_text, wrapped
 
 DESCRIPTION = """\
 Measure what a run has learnt. Examples:
@@ -39,7 +43,7 @@ Measure what a run has learnt. Examples:
   anabranch evaluate RUN --data more.csv  on other data with labels
 
 A classifier gets its confusions, precision, recall, F1 and AUC; a regression R² and its mean absolute error. RBMs \
-without either get the error of their reconstructions and their pseudo-likelihood. For data without labels there is \
+without either get the error of their reconstructions and their log-likelihood. For data without labels there is \
 anabranch predict.
 """
 
@@ -66,6 +70,12 @@ class Arguments:
     """Write there what the classifier takes each example for; the data need no labels then."""
     mistakes: Annotated[int, tyro.conf.arg(metavar="N")] = 3
     """How many of the worst mistakes to show, up to 20, each with its file, or its line and cells."""
+    likelihood: Annotated[Literal["auto", "yes", "no"], tyro.conf.arg(metavar="auto|yes|no")] = "auto"
+    """Whether to find the log-likelihood of a dbn, which may take minutes. auto: if it has not learnt from labels."""
+    ais_runs: int = RUNS
+    """Runs of annealed importance sampling, where the top RBM is too large to be summed."""
+    ais_steps: int = STEPS
+    """Steps of each."""
     json: Annotated[str | None, tyro.conf.arg(metavar="FILE.json")] = None
     """Write the figures there, too; a file that exists is replaced, but for those of the run itself."""
 
@@ -95,6 +105,10 @@ def main(arguments: Sequence[str]) -> int:
         if not selection.classes:
             return 0
     lines, figures = _measured(trained, selection, options, say)
+    generative = trained.config.training.pretraining == "contrastive"
+    if options.likelihood == "yes" or (options.likelihood == "auto" and trained.network is None and generative):
+        figures["likelihood"] = found = _likelihood(trained, selection, options)
+        lines += [*wrapped(found["says"], COLUMNS), *likelihood_lines(found)]
     if options.json is not None:
         path = Path(options.json)
         make_folder(path.parent)
@@ -147,11 +161,21 @@ def _measured(
             f"{selection.name}: there are no labels, by which a classifier is judged; name data with labels, or have "
             "what it takes them for written by --predictions FILE.csv."
         )
-    if config.model.units == "bernoulli":
+    if config.model.units == "bernoulli" and options.data is not None:  # its own test part may leave the range a little
         check_unit_interval(selection.examples, selection.name)
     chance = generator(_STREAM) if config.training.pretraining == "contrastive" else None
     fits, through = layer_fits(trained.dbn, batches, chance)
     return fit_lines(trained.dbn, fits, through), fit_data(trained.dbn, fits, through)
+
+
+def _likelihood(trained: Trained, selection: Selection, options: Arguments) -> dict[str, Any]:
+    """Of the selected examples; beside that of the training part, unless others were asked for."""
+    dbn, config = generative_model(trained.dbn, trained.config), trained.config
+    parts: dict[str, Examples] = {options.part or ("their" if options.data else config.measured_on): selection.examples}
+    if options.data is None and options.part is None:
+        parts = {"training": own_part(config, "train", noted=trained.folder.noted_data()).examples} | parts
+    torch.set_num_threads(useful_threads(dbn.layers[-1].weight.numel(), options.ais_runs, cores()))
+    return likelihood(dbn, parts, runs=options.ais_runs, steps=options.ais_steps)
 
 
 def _predict(trained: Trained, selection: Selection, path: Path, say: Callable[[str], None]) -> None:

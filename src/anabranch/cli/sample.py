@@ -62,6 +62,8 @@ class Arguments:
     """Pictures; 64 unless given. With --class all, of each class; 8 unless given."""
     steps: int = 1000
     """Steps of each chain. The first ones still show the random start."""
+    temperatures: int = 1
+    """Parallel tempering: each chain swaps with hotter ones, by which it passes between modes."""
     seed: int = 0
     """Of all randomness; the same seed gives the same pictures."""
     out: Annotated[str | None, tyro.conf.arg(metavar="FILE.png")] = None
@@ -103,6 +105,7 @@ def main(arguments: Sequence[str]) -> int:
         generator=generator(_CHAINS, options.seed),
         shift=clamping.shift if clamping else None,
         course=_course("Gibbs steps", display),
+        temperatures=options.temperatures,
     )
     _write(out, options, trained, pictures, clamping, data)
     _conclude(out, trained, pictures, clamping, display)
@@ -126,9 +129,15 @@ def _checked(options: Arguments, trained: Trained) -> tuple[DBN, int]:
             f"the layers of {options.run} were trained as denoising autoencoders, which have no distribution to sample "
             "from: give a run with --pretraining contrastive."
         )
-    for name, value in (("--count", options.count), ("--steps", options.steps)):
+    for name, value in (
+        ("--count", options.count),
+        ("--steps", options.steps),
+        ("--temperatures", options.temperatures),
+    ):
         if value is not None and value < 1:
             raise UsageError(f"{name} must be 1 or more, not {value}.")
+    if options.label is not None and options.temperatures > 1:
+        raise UsageError("--temperatures does not go with --class: leave one out.")
     layer = len(dbn.layers) if options.layer is None else options.layer
     if not 1 <= layer <= len(dbn.layers):
         raise UsageError(f"--layer must be from 1 to {len(dbn.layers)}, the top one of {options.run}, not {layer}.")

@@ -17,7 +17,7 @@ from anabranch.data.origin import indices
 from anabranch.data.parts import Parts
 from anabranch.data.preparation import Preparation
 from anabranch.data.ranges import Kind
-from anabranch.data.scaling import Scale, Scaling, fit
+from anabranch.data.scaling import Binary, Scale, Scaling, fit
 from anabranch.data.tensors import ImageShape
 from anabranch.errors import DataError, UsageError, flag
 from anabranch.notices import notice
@@ -97,6 +97,8 @@ def assemble(
     regression: bool = False,
     dtype: torch.dtype = torch.float32,
     subsample: float = 1.0,
+    categorical: bool = False,
+    binarise: Binary | None = None,
     pool: Pool | None = None,
 ) -> Dataset:
     """The data set that these parts make; see `load` for the options.
@@ -113,10 +115,13 @@ def assemble(
         classes=classes,
         validation_fraction=validation_fraction,
         subsample=subsample,
+        categorical=categorical,
     )
     if classes is None and not regression:
         check_number(found.classes, len(parts.train) + len(parts.test or ()), found.classes - 1, name)
     found, scaling = pool(found, scale) if pool else (found, fit(scale, found.train, found.kind))
+    if binarise:
+        scaling = replace(scaling, binary=binarise, says=f"{scaling.says}, made binary ({binarise})")
     held_out = found.test if found.validation is None else found.validation
     assert held_out is not None  # for the type checker: a test fraction was given
     train, test = scaling.apply(found.train, dtype), scaling.apply(held_out, dtype)
@@ -149,6 +154,7 @@ def divide(
     classes: int | None = None,
     validation_fraction: float = 0.0,
     subsample: float = 1.0,
+    categorical: bool = False,
     known: Preparation | None = None,
 ) -> Division:
     """These parts, checked; where they have no test part, `test_fraction` of them is held out, or none for None.
@@ -189,12 +195,16 @@ def divide(
         parts.columns,
         parts.label_column,
     )
-    if parts.words is not None and (known is None or len(known.encoding) == train.width):
-        encoding = known.encoding if known else fit_encoding(train, parts.words, parts.columns)
+    if len(known.encoding) == train.width if known else categorical or parts.words is not None:
+        encoding = (
+            known.encoding if known else fit_encoding(train, parts.words or {}, parts.columns, categorical=categorical)
+        )
         for sentence in (notes := [] if known else described(encoding)):
             notice(sentence)
-        found = found.each(partial(encoded, words=parts.words, encoding=encoding))
-        found = replace(found, encoding=encoding, notes=(*found.notes, *notes))
+        found = found.each(partial(encoded, words=parts.words or {}, encoding=encoding))
+        found = replace(
+            found, encoding=encoding, kind="table", image_shape=None, shape=None, notes=(*found.notes, *notes)
+        )
     if parts.regressed and train.labels is not None:
         found = found.with_targets((known and known.targets) or fit("standard", Examples(train.labels)))
     return found

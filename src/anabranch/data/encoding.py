@@ -34,19 +34,26 @@ class Column:
     fill: float = 0.0
     indicator: bool = False
 
+    @property
+    def groups(self) -> list[int]:
+        """Its inputs, as groups of Potts units."""
+        return [len(self.categories)] if self.categories else [1] * (1 + self.indicator)
+
 
 Encoding = tuple[Column, ...]
 
 
-def fit_encoding(train: Examples, words: Words, names: Sequence[str]) -> Encoding:
-    """For rows in which gaps are NaN, and `words` are numbered."""
+def fit_encoding(train: Examples, words: Words, names: Sequence[str], *, categorical: bool = False) -> Encoding:
+    """For rows in which gaps are NaN, and `words` are numbered; `categorical` whole numbers are words, too."""
     x, columns = (train.features if train.rows is None else train.features[train.rows]).numpy(), []
     for at, values in enumerate(x.T):
         name, gaps = names[at] if names else f"feature {at + 1}", np.isnan(values)
-        if at in words:
-            codes, counts = np.unique(values.astype(np.int64), return_counts=True)
+        whole = categorical and (values[~gaps] % 1 == 0).all() and not np.isin(values, (0, 1)).all()
+        if at in words or whole:
+            own, numbers = _as_words(torch.tensor(values), words.get(at))
+            codes, counts = np.unique(numbers.numpy(), return_counts=True)
             frequent = codes[np.argsort(-counts, kind="stable")[:MOST_CATEGORIES]]
-            columns.append(Column(name, sorted(words[at][code] for code in frequent)))
+            columns.append(Column(name, sorted(own[code] for code in frequent)))
         else:
             columns.append(Column(name, (), 0.0 if gaps.all() else float(np.nanmedian(values)), bool(gaps.any())))
     return tuple(columns)
@@ -64,17 +71,25 @@ def encoded(examples: Examples, words: Words, encoding: Encoding) -> Examples:
     """With inputs in place of columns; what `encoding` has not foreseen is said."""
     x = (examples.features if examples.rows is None else examples.features[examples.rows]).to(torch.float64, copy=True)
     for at, column in enumerate(encoding):
-        if column.categories and at in words:
-            codes = x[:, at].long()
-            x[:, at] = torch.tensor(_numbered(words[at], column.categories))[codes]
+        if column.categories:
+            own, codes = _as_words(x[:, at], words.get(at))
+            x[:, at] = torch.tensor(_numbered(own, column.categories))[codes]
             if len(strange := codes[x[:, at] < 0]):
-                word = words[at][int(strange[0])]
+                word = own[int(strange[0])]
                 notice(
                     f"'{column.name}' has words that are new or rare, such as '{word}': they count as none of its own."
                 )
         elif not column.indicator and bool(x[:, at].isnan().any()):
             notice(f"'{column.name}' has gaps, which training had not: they get its median, {column.fill:.4g}.")
     return replace(examples, features=torch.cat(list(map(Encoder(encoding), torch.split(x, CHUNK_ROWS)))), rows=None)
+
+
+def _as_words(values: Tensor, words: Sequence[str] | None) -> tuple[Sequence[str], Tensor]:
+    """The words of a column, and which each row has; without `words` they are its numbers, written out."""
+    if words is not None:
+        return words, values.long()
+    distinct, codes = np.unique(values.double().numpy(), return_inverse=True)
+    return ["" if np.isnan(one) else str(one).removesuffix(".0") for one in distinct.tolist()], torch.from_numpy(codes)
 
 
 def _numbered(words: Sequence[str], categories: Sequence[str]) -> list[int]:

@@ -1,8 +1,8 @@
 """What was done to stored examples before a network saw them, and how a run keeps that: `data.json`.
 
 Format 1 (release 0.1.0) is a sketch alone. Format 2 adds the preparation, so that later data are scaled and their
-classes numbered without the first. Format 3 adds an encoding of words and gaps, or a scaling of targets; a run that has
-neither writes format 2, which older releases read.
+classes numbered without the first. Format 3 adds an encoding of words and gaps, binary values, or a scaling of targets;
+a run that has none writes format 2, which older releases read.
 """
 
 import json
@@ -103,7 +103,9 @@ class Note:
         """As text, of which `from_json` makes the same."""
         sketch = asdict(self.sketch)
         counts = {name: count for name, count in sketch.items() if name != "values"}  # where format 1 has them, too
-        newer = self.preparation and (self.preparation.encoding or self.preparation.targets)
+        newer = self.preparation and (
+            self.preparation.encoding or self.preparation.targets or self.preparation.scaling.binary
+        )
         content = {"format": FORMAT if newer else _PLAIN, **counts, "sketch": sketch}
         return json.dumps(content | (self.preparation.as_json() if self.preparation else {}))
 

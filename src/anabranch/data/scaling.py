@@ -20,8 +20,12 @@ from torch import Tensor
 from anabranch.data.examples import Examples, in_memory
 from anabranch.data.ranges import Kind, Ranges, ranges, stored
 from anabranch.errors import UsageError, flag, unknown_name
+from anabranch.seeding import generator
 
 Scale = Literal["auto", "none", "minmax", "standard"]
+Binary = Literal["threshold", "inverted", "sampled"]
+"""A scaled value becomes 1: if it is above a half; if it is not; with that probability, drawn once."""
+_BINARY_STREAM = int.from_bytes(b"binary")
 BRIGHT = 64  # a quarter of a byte's range, which the brightest pixel of all pictures surpasses
 
 
@@ -34,12 +38,14 @@ class Scaling:
         shift: likewise.
         span: the least and the largest value that it was fitted to; None where nobody looked.
         says: what it does.
+        binary: how the scaled values are then made 0 or 1, if they are.
     """
 
     scale: Tensor
     shift: Tensor
     span: tuple[float, float] | None = None
     says: str = ""
+    binary: Binary | None = None
 
     @property
     def changes_nothing(self) -> bool:
@@ -48,6 +54,15 @@ class Scaling:
 
     def apply(self, examples: Examples, dtype: torch.dtype = torch.float32) -> Examples:
         """The same examples with this scaling: computed at once in memory, to `dtype`; row by row for mapped ones."""
+        if self.binary:
+            chance, inverted = generator(_BINARY_STREAM), self.binary == "inverted"
+            bits = [
+                (self.done(x) > (torch.rand(x.shape, generator=chance) if self.binary == "sampled" else 0.5))
+                != inverted
+                for x in stored(examples)
+            ]
+            kept = Examples(torch.cat(bits).byte(), examples.labels, shape=examples.shape, uncounted=examples.uncounted)
+            return replace(kept, origin=examples.origin, weights=examples.weights)
         if examples.mapped or examples.rows is not None:
             return replace(examples, scale=self.scale, shift=self.shift)
         scaled = in_memory(examples.features, examples.labels, self.scale, self.shift, dtype)
@@ -65,14 +80,19 @@ class Scaling:
 
     def as_json(self) -> dict[str, Any]:
         """As JSON has it, to the last bit."""
-        return {"scale": self.scale.tolist(), "shift": self.shift.tolist(), "span": self.span, "says": self.says}
+        content = {"scale": self.scale.tolist(), "shift": self.shift.tolist(), "span": self.span, "says": self.says}
+        return content | ({"binary": self.binary} if self.binary else {})
 
     @classmethod
     def from_json(cls, content: dict[str, Any]) -> "Scaling":
         """What `as_json` gave."""
         scale, shift = (torch.tensor(content[name], dtype=torch.float64) for name in ("scale", "shift"))
         return cls(
-            scale, shift, content["span"] and (float(content["span"][0]), float(content["span"][1])), content["says"]
+            scale,
+            shift,
+            content["span"] and (float(content["span"][0]), float(content["span"][1])),
+            content["says"],
+            content.get("binary"),
         )
 
     def brightness(self, values: Tensor) -> Tensor | None:

@@ -22,7 +22,7 @@ from anabranch.data.former import ENDINGS, read_formerly
 from anabranch.data.mnist import mnist_folder
 from anabranch.data.parts import Parts, as_stored, from_arrays, from_content
 from anabranch.data.preparation import Preparation
-from anabranch.data.scaling import Scale
+from anabranch.data.scaling import Binary, Scale
 from anabranch.data.targets import Problem
 from anabranch.data.tensors import Array
 from anabranch.errors import UsageError, flag, unknown_name
@@ -84,6 +84,8 @@ def load(
     ignore: Sequence[str] = (),
     sample_weight: str | None = None,
     subsample: float = 1.0,
+    categorical: bool = False,
+    binarise: Binary | None = None,
 ) -> Dataset:
     """Load a data set by its name in `SOURCES`, or from a path: a file of one of `FORMATS`, or a folder of images.
 
@@ -92,6 +94,7 @@ def load(
     left alone: to choose options by. `scale` is described at `scaling.fit`; the others at `Manner`. Values are kept in
     `dtype`, but for bytes, which stay bytes; so do, if `narrow`, pictures of whole numbers of any type, which take a
     quarter of the memory then. Else they are scaled as those that a program gives, by their largest.
+    `categorical` whole numbers are encoded as words are; `binarise` is described at `scaling.Binary`.
     `ignore` and `sample_weight` name columns of a table; `subsample` is the part of the training examples that is used.
 
     Raises:
@@ -112,7 +115,9 @@ def load(
             validation_fraction=validation_fraction,
             regression=regression,
             dtype=dtype,
+            binarise=binarise,
             subsample=subsample,
+            categorical=categorical,
         )
 
 
@@ -134,6 +139,7 @@ def load_unscaled(
     ignore: Sequence[str] = (),
     sample_weight: str | None = None,
     subsample: float = 1.0,
+    categorical: bool = False,
 ) -> Division:
     """As `load`, for those who scale by themselves. With no `test_fraction` nothing is held out as a test part.
 
@@ -155,6 +161,7 @@ def load_unscaled(
             classes=classes,
             validation_fraction=validation_fraction,
             subsample=subsample,
+            categorical=categorical,
             known=known,
         )
 

@@ -38,6 +38,8 @@ class Learner:
         chains: persistent chains of each worker, with binary visible units; 0: the chains start at the data.
         weight_cost: L2 penalty on the weights.
         numerics: of the arithmetic, and where it is done.
+        centred: as of `MaximumLikelihood`.
+        temperatures: likewise.
     """
 
     strategy: Strategy
@@ -48,6 +50,8 @@ class Learner:
     chains: int
     weight_cost: float
     numerics: Numerics
+    centred: bool
+    temperatures: int
 
     def silent(self, rbm: RBM) -> Tensor:
         """Hidden states of the chains [chains, hidden], before the first step: all zero."""
@@ -70,7 +74,7 @@ class Learner:
             shard = self.workers.shard(shown, comm, self.batch_size, seed, self.numerics.patterns)
             task = Task(objective, shard, FixedEpochs(epochs), seed=derive_seed(seed, comm.rank), monitor=notes)
             carry_out(self.strategy, task, comm, notes)
-            return rbm.cpu(), _states(objective, rbm)
+            return rbm.cpu(), _states(objective, rbm)[: self.chains]
 
         return self.workers.run(program, self.numerics, self.workers.threads(start, self.batch_size))[0]
 
@@ -102,6 +106,8 @@ class Learner:
         return contrastive_divergence(
             rbm,
             k=self.k,
+            centred=self.centred,
+            temperatures=self.temperatures,
             chains=self.chains,
             sampled=persistent,
             watched=not persistent,

@@ -1,6 +1,7 @@
 """`BernoulliRBM`: takes the place of scikit-learn's."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
 from typing import Any, Literal, Self
@@ -25,21 +26,26 @@ from anabranch.estimators.parameters import (
     in_its_manner,
     precision,
     real,
+    seed_of,
     strategy_name,
     whole,
 )
 from anabranch.estimators.persistence import Kept
 from anabranch.estimators.rows import CHUNK, Matrix, as_tensor, rows_of, tell_range
 from anabranch.estimators.workers import Workers, workers_of
+from anabranch.evaluation.likelihood import scores, top_partition
+from anabranch.evaluation.partition import RUNS, STEPS, LogPartition
 from anabranch.kernels import Array
-from anabranch.models import RBM
+from anabranch.models import DBN, RBM
+from anabranch.models.gibbs import Gibbs, imputed, tempered_states
+from anabranch.objectives.likelihood import start_at
 from anabranch.optim import Rule
-from anabranch.options.config import Config, Device, TrainingOptions, World
+from anabranch.options.config import BiasStart, Config, Device, TrainingOptions, World
 from anabranch.strategies import EpochReport, SampledAveraging, Strategy, strategy
 from anabranch.strategies.catalogue import Options
-from anabranch.system.cores import unjoined_share
 from anabranch.system.started import IN_ONE_PROCESS
 from anabranch.training.device import with_device
+from anabranch.training.drive import using_threads
 
 Algorithm = Literal["pcd", "cd"]
 INITIAL_STD = 0.01  # of weights, as in scikit-learn
@@ -75,6 +81,9 @@ class BernoulliRBM(ClassNamePrefixFeaturesOutMixin, TransformerMixin, Kept, Base
         device: where it learns: cuda: on a GPU; auto: there, if torch sees one. What was learnt is on the CPU.
         world: of `fit`, as of `MLPClassifier`.
         partitioned: likewise.
+        centred: whether `fit` centres all units at their means, which gives a better likelihood.
+        temperatures: of parallel tempering in `fit`, under pcd.
+        bias_start: "data": the visible biases begin at the log-odds of the data's means.
 
     Attributes:
         components_: weights [n_components, n_features].
@@ -88,6 +97,9 @@ class BernoulliRBM(ClassNamePrefixFeaturesOutMixin, TransformerMixin, Kept, Base
 
     world: World | None = None
     partitioned: bool = False
+    centred: bool = False
+    temperatures: int = 1
+    bias_start: BiasStart = "zero"
     _velocity: Array | None = None  # of momentum, between two calls of `partial_fit`
 
     def __init__(
@@ -110,6 +122,9 @@ class BernoulliRBM(ClassNamePrefixFeaturesOutMixin, TransformerMixin, Kept, Base
         device: Device = "cpu",
         world: World | None = None,
         partitioned: bool = False,
+        centred: bool = False,
+        temperatures: int = 1,
+        bias_start: BiasStart = "zero",
     ) -> None:
         self.n_components = n_components
         self.learning_rate = learning_rate
@@ -128,6 +143,9 @@ class BernoulliRBM(ClassNamePrefixFeaturesOutMixin, TransformerMixin, Kept, Base
         self.device = device
         self.world = world
         self.partitioned = partitioned
+        self.centred = centred
+        self.temperatures = temperatures
+        self.bias_start = bias_start
 
     def fit(self, X: Matrix, y: object = None) -> Self:  # noqa: ARG002 - for pipelines
         """Train from the beginning on X [n, n_features], dense or CSR; sparse rows are made dense batch by batch.
@@ -160,8 +178,11 @@ class BernoulliRBM(ClassNamePrefixFeaturesOutMixin, TransformerMixin, Kept, Base
             x = self._checked(X, kinds, reset=first)
             if self.partitioned or self.world not in (None, *IN_ONE_PROCESS):
                 raise UsageError("partial_fit is one step of one worker: leave world and partitioned out, or use fit.")
-            alone = Workers(1, shuffle=False, cores=unjoined_share())
-            learner, chance = self._learner(x.shape[0], x.dtype, alone), self._stream()
+            if self.centred or self.temperatures != 1:
+                raise UsageError(
+                    "partial_fit keeps no offsets and no hot chains: leave out centred and temperatures, or use fit."
+                )
+            learner, chance = self._learner(x.shape[0], x.dtype, Workers.alone()), self._stream()
             rbm = self._initial(chance, x) if first else self._machine(x.dtype)
             states = learner.silent(rbm) if first else as_tensor(self.h_samples_)
             if bool(len(states)) != bool(learner.chains):  # the algorithm is another one than before
@@ -194,13 +215,43 @@ class BernoulliRBM(ClassNamePrefixFeaturesOutMixin, TransformerMixin, Kept, Base
         x = self._given(X)
         return _pass(self._machine(x.dtype).free_energy, x)
 
-    def score_samples(self, X: Matrix) -> Array:
+    def score_samples(self, X: Matrix, log_partition: LogPartition | None = None) -> Array:
         """Pseudo-likelihood of each row of X [n, n_features], which should be binary: [n], in nats.
 
         As in scikit-learn one random unit of each row is flipped, the same ones for the same `random_state`.
+        Given the machine's `log_partition`, it is the log-likelihood itself.
         """
         x = self._given(X)
-        return self._scores(self._machine(x.dtype), x)
+        rbm = self._machine(x.dtype)
+        return scores(DBN.of([rbm]), rows_of(x), log_partition).numpy() if log_partition else self._scores(rbm, x)
+
+    def score(self, X: Matrix, y: object = None) -> float:  # noqa: ARG002
+        """The mean log-likelihood of the rows, in nats: what a search maximises."""
+        return float(self.score_samples(X, self.log_partition(X)).mean())
+
+    def log_partition(self, X: Matrix = None, *, runs: int = RUNS, steps: int = STEPS) -> LogPartition:
+        """Log Z, as `anabranch.log_partition` finds it, with typical rows X if there are some."""
+        rows = None if X is None else rows_of(self._given(X))
+        with self._sampling(runs) as gibbs:
+            return top_partition(DBN.of([gibbs.rbm]), rows, runs=runs, steps=steps, seed=seed_of(self.random_state))
+
+    def impute(self, X: Matrix, *, steps: int = 500) -> Array:
+        """X with each NaN replaced by its probability given the rest of its row, by so many Gibbs steps."""
+        with self._sampling(len(X)) as gibbs:
+            x = validate_data(self, X, ensure_all_finite="allow-nan", dtype=self.components_.dtype, reset=False)
+            return torch.cat([imputed(gibbs, part, steps) for part in torch.split(as_tensor(x), CHUNK)]).numpy()
+
+    def sample(self, n_samples: int = 1, *, steps: int = 1000, temperatures: int = 10) -> Array:
+        """Independent visible states [n_samples, n_features], bool, by parallel tempering."""
+        with self._sampling(n_samples * temperatures) as gibbs:
+            return gibbs.visible(tempered_states(gibbs, n_samples, temperatures, range(steps))).bool().numpy()
+
+    @contextmanager
+    def _sampling(self, chains: int) -> Iterator[Gibbs]:
+        check_is_fitted(self, "components_")
+        rbm = self._machine(self.components_.dtype)
+        with in_its_manner(self), using_threads(Workers.alone().threads(rbm, chains)):
+            yield Gibbs(rbm, seed_of(self.random_state))
 
     @classmethod
     def _of(cls, rbm: RBM, learning_rate: float) -> Self:
@@ -228,7 +279,14 @@ class BernoulliRBM(ClassNamePrefixFeaturesOutMixin, TransformerMixin, Kept, Base
             raise UsageError(f"{name} goes down a loss, and contrastive divergence has none: use another strategy.")
         arithmetic = TrainingOptions(dtype=precision(self.dtype, dtype), device=choice(self, "device", Device))
         config = with_device(Config(training=arithmetic), print if self.verbose else lambda _: None)
+        centred, temperatures = bool(self.centred), whole(self, "temperatures", 1)
+        if (temperatures > 1 and self.algorithm == "cd") or (
+            (centred or temperatures > 1) and self.dtype == "bf16-mixed"
+        ):
+            raise UsageError("temperatures need algorithm='pcd'; they and centred need another dtype than bf16-mixed.")
         return Learner(
+            centred=centred,
+            temperatures=temperatures,
             strategy=workers.check(chosen(self.strategy, named)),
             rule=rule,
             workers=workers,
@@ -243,7 +301,10 @@ class BernoulliRBM(ClassNamePrefixFeaturesOutMixin, TransformerMixin, Kept, Base
         """With weights as scikit-learn draws them."""
         hidden, visible = whole(self, "n_components", 1), x.shape[1]
         weights = chance.normal(0, INITIAL_STD, (hidden, visible)).astype(x.dtype)
-        return RBM.of(torch.from_numpy(weights), *(torch.zeros(n, dtype=_torch(x.dtype)) for n in (visible, hidden)))
+        rbm = RBM.of(torch.from_numpy(weights), *(torch.zeros(n, dtype=_torch(x.dtype)) for n in (visible, hidden)))
+        if choice(self, "bias_start", BiasStart) == "data":
+            start_at(rbm, as_tensor(np.asarray(x.mean(0), x.dtype).ravel()), centred=bool(self.centred))
+        return rbm
 
     def _take(self, rbm: RBM, states: Tensor, velocity: Tensor | None) -> Self:
         self.components_, self.intercept_visible_, self.intercept_hidden_ = (p.cpu().numpy() for p in rbm.parameters())

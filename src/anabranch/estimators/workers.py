@@ -52,6 +52,11 @@ class Workers:
     comm: Communicator | None = None
     sizes: tuple[int, ...] = ()
 
+    @classmethod
+    def alone(cls) -> "Workers":
+        """This process by itself."""
+        return cls(1, shuffle=False, cores=own_cores(None))
+
     def examples(self, here: int) -> int:
         """How many all train on, where this process has so many."""
         return sum(self.sizes) or here

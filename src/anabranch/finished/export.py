@@ -44,7 +44,10 @@ class Prepared(nn.Module):
     def forward(self, x: Tensor) -> Tensor:
         """[batch, columns] to [batch, outputs]."""
         scaling, targets = self._preparation.scaling, self._preparation.targets
-        found: Tensor = self.network(self.encoder(x) * scaling.scale.to(x.dtype) + scaling.shift.to(x.dtype))
+        x = self.encoder(x) * scaling.scale.to(x.dtype) + scaling.shift.to(x.dtype)
+        if scaling.binary in ("threshold", "inverted"):  # in place of sampled states it takes their probabilities
+            x = (x > 0.5 if scaling.binary == "threshold" else x <= 0.5).to(x.dtype)
+        found: Tensor = self.network(x)
         return (found - targets.shift.to(x.dtype)) / targets.scale.to(x.dtype) if targets else found
 
 

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from anabranch.data import Examples, Preparation
-from anabranch.data.encoding import encoded
+from anabranch.data.encoding import Column, encoded
 from anabranch.data.examples import check_finite
 from anabranch.data.formats.content import Content, Schema
 from anabranch.data.new_rows import in_parts
@@ -112,22 +112,28 @@ class Predictor:
 
     def parts(self, rows: Any) -> Iterator[tuple[Content, Array]]:
         """Some of the rows at a time, with their probabilities, numbers or hidden activities."""
+        for content in self.contents(rows):
+            yield content, self._outputs(self.examples(content)).numpy()
+
+    def contents(self, rows: Any, *, gaps: bool = False) -> Iterator[Content]:
+        """Some of the rows at a time, as they were read; with `gaps` any cell may be empty."""
         known, reading = self.preparation, self.config.reading
-        width = len(known.encoding) or self.inputs
-        schema = Schema(known.columns, known.label_column, known.encoding, tuple(reading["ignore"]), width=width)
+        encoding = known.encoding or ((Column(""),) if gaps else ())
+        schema = Schema(known.columns, known.label_column, encoding, tuple(reading["ignore"]), width=self._width)
         said = set[str]()
         for content in in_parts(rows, reading["labels"], schema, reading["header"]):
             for sentence in (one for one in content.notes if one not in said):
                 said.add(sentence)
                 notice(sentence)
-            yield content, self._outputs(self._examples(content, width)).numpy()
+            yield content
 
     def _all(self, rows: Any) -> Array:
         with speaking_python():
             return np.concatenate([found for _, found in self.parts(rows)])
 
-    def _examples(self, content: Content, width: int | None) -> Examples:
-        known, examples = self.preparation, Examples(feature_tensor(content.x, "the rows")[0])
+    def examples(self, content: Content) -> Examples:
+        """The model's inputs for rows that were read."""
+        known, width, examples = self.preparation, self._width, Examples(feature_tensor(content.x, "the rows")[0])
         if pictures := pictures_of(self.model):
             check_taken(image_of(content.x), pictures, "the new data")
         if width not in (None, examples.width):
@@ -156,6 +162,10 @@ class Predictor:
             if self.preparation.targets and not isinstance(self.model, DBN)
             else found
         )
+
+    @property
+    def _width(self) -> int | None:
+        return len(self.preparation.encoding) or self.inputs
 
     @property
     def _weight(self) -> Tensor:

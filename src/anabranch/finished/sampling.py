@@ -24,6 +24,7 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from anabranch.models import DBN, RBM
+from anabranch.models.gibbs import Gibbs, tempered_states
 from anabranch.models.rbm import bernoulli
 
 Course = Callable[[range], Iterable[int]]
@@ -85,6 +86,7 @@ def sample(
     generator: torch.Generator,
     shift: Tensor | None = None,
     course: Course = iter,
+    temperatures: int = 1,
 ) -> Tensor:
     """Mean input activities [count, input], each of a chain of its own that has forgotten its random start.
 
@@ -96,8 +98,12 @@ def sample(
         generator: source of all randomness.
         shift: [count, hidden], what clamped label units add to the hidden biases of each chain.
         course: of the steps.
+        temperatures: of parallel tempering, without a `shift`.
     """
     rbm = dbn.layers[layer - 1]
+    if temperatures > 1:
+        gibbs = Gibbs(rbm, generator.initial_seed())
+        return dbn.down_from(tempered_states(gibbs, count, temperatures, course(range(steps))), layer)
     v = rbm.random_visible(count, generator)
     for step in course(range(steps)):
         h = rbm.sample_hidden(v, generator, shift)

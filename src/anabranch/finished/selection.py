@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Literal
@@ -138,6 +138,7 @@ def other_part(
             f"{division.name} is to be scaled as the run's data were, which cannot be done ({reason}): "
             f"choose a rule for it with {flag('scale')}."
         )
+    scaling = replace(scaling, binary=config.data.binarise)
     chosen = part or ("train" if division.test is None else "test")
     return _scaled(division, chosen, scaling, config.training.kept, whole=part is None)
 

@@ -93,7 +93,9 @@ def read_trained(path: Path) -> Trained:
             "that program has its code: load model.safetensors there."
         )
     tensors = _tensors(folder)
-    model = untried_model(config.model, config.training.seed, config.training.numerics)
+    noted = folder.noted_data() if config.model.units == "potts" else None
+    encoding = noted.preparation.encoding if noted and noted.preparation else ()
+    model = untried_model(config.model, config.training.seed, config.training.numerics, encoding)
     if not isinstance(model, DBN):
         return Trained(folder, config, None, _filled(model, NETWORK_PREFIX, tensors, folder))
     dbn = _filled(model, DBN_PREFIX, tensors, folder)

@@ -28,6 +28,7 @@ from anabranch.optim import DEFAULT_RULE
 from anabranch.options.config import Config, grouped
 from anabranch.options.model import PROGRAM, ModelDescription
 from anabranch.options.phase import PhaseOptions
+from anabranch.options.settled import with_scale
 from anabranch.options.tables import updated, with_usual
 from anabranch.records.folder import RunFolder
 from anabranch.records.progress import Display
@@ -87,6 +88,7 @@ class FitInputs:
         if isinstance(self.model, DBN):
             description = ModelDescription("dbn", tuple(self.model.sizes))
             model = {"model": str(description), "units": self.model.layers[0].units}
+            model["groups"] = ",".join(map(str, self.model.layers[0].groups)) or None
         elif isinstance(self.model, nn.Module):
             model = {"model": str(ModelDescription("object", name=type(self.model).__name__))}
         return {"data": data, **model}
@@ -102,6 +104,7 @@ class FitInputs:
             self.test,
             regression=self.loss is not None,
             **config.reading,
+            binarise=config.data.binarise,
             weights=self.weights,
             scale=config.data.scale,
             own_module=self.module is not None and not isinstance(self.model, DBN),
@@ -179,6 +182,7 @@ def as_config(given: FitInputs, options: dict[str, Any]) -> Config:
     """
     said = grouped({name: value for name, value in (options | given.options()).items() if value is not None})
     config = updated(with_usual(Config(), given.name, options["target"]), said, "fit")
+    config = with_scale(config) if given.name else config
     PhaseOptions.of(config.training).check_momenta()
     if config.data.validation_fraction and not config.watched_fraction:
         raise UsageError(

@@ -22,7 +22,8 @@ from anabranch.errors import UsageError
 from anabranch.fitting.module import learner
 from anabranch.fitting.targets import aligned
 from anabranch.models import RBM
-from anabranch.objectives import ContrastiveDivergence, Loss, Objective, Precision, back_propagation
+from anabranch.objectives import Loss, Objective, Precision, back_propagation
+from anabranch.objectives.layerwise import contrastive_divergence
 from anabranch.objectives.numerics import Numerics
 from anabranch.options.steps import fitting_batch
 from anabranch.strategies import FixedEpochs, Monitor, Shard, Stopping, Task
@@ -73,7 +74,7 @@ def task(
     rbm, numerics = isinstance(model, RBM), Numerics(precision)
     objective: Objective
     if isinstance(model, RBM):
-        objective = ContrastiveDivergence(model, precision=precision)
+        objective = contrastive_divergence(model, precision=precision)
     else:
         trained = learner(model, loss)
         dataset = aligned(dataset, trained, loss, numerics)

@@ -11,6 +11,7 @@ from torch import Tensor, nn
 
 from anabranch.data.tensors import Array
 from anabranch.errors import UsageError
+from anabranch.finished.density import Density
 from anabranch.finished.predictor import Predictor
 from anabranch.fitting.interruption import InterruptedFlag
 from anabranch.records.summary import answer
@@ -96,6 +97,11 @@ class Fit:
     def transform(self, rows: Any) -> Array:
         """The activities of the last hidden layer, [n, units]."""
         return self._predictor.transform(rows)
+
+    @property
+    def density(self) -> Density:
+        """The RBMs as a model of the data: likelihoods, missing values, samples."""
+        return Density(self._predictor)
 
     @property
     def classes(self) -> Array:
@@ -259,7 +265,7 @@ def as_html(fit: Fit) -> str:
 
 
 def _quality(fit: Fit) -> str:
-    if "regression" in fit.summary:
+    if fit.test_error is None and answer(fit.summary):
         return answer(fit.summary)
     if fit.test_error is not None:
         return f"{fit.summary['measured_on']} error {fit.test_error:.2%}"

@@ -11,6 +11,7 @@ from anabranch.cluster import Cluster
 from anabranch.data import Scale, Source
 from anabranch.data.formats.content import Header
 from anabranch.data.program.loader import batch_size_of
+from anabranch.data.scaling import Binary
 from anabranch.data.targets import Problem
 from anabranch.errors import speaking_python
 from anabranch.evaluation.measures import Metric
@@ -19,9 +20,10 @@ from anabranch.fitting.interruption import InterruptedFlag
 from anabranch.fitting.result import Epoch, Fit, History
 from anabranch.fitting.session import fitted
 from anabranch.fitting.strategy import StrategyLike, named_strategy
+from anabranch.models import VisibleUnits
 from anabranch.objectives import Loss
 from anabranch.optim import Decay, RuleName, Schedule
-from anabranch.options.config import GROUP_OF, Arithmetic, Device, Kept, Steps, World
+from anabranch.options.config import GROUP_OF, Arithmetic, BiasStart, Device, Kept, Steps, World
 from anabranch.options.model import PROGRAM
 from anabranch.split.plan import Cut
 from anabranch.wording import cell
@@ -53,6 +55,17 @@ def fit(
     accumulate: int = 1,
     decay: Decay | None = None,
     weight_decay: float | None = None,
+    units: VisibleUnits | None = None,
+    groups: str | None = None,
+    persistent: bool = False,
+    gibbs_steps: int = 1,
+    temperatures: int = 1,
+    centred: bool = False,
+    bias_start: BiasStart = "zero",
+    weight_cost: float | None = None,
+    likelihood_each: int | None = None,
+    finetune_epochs: int | None = None,
+    binarise: Binary | None = None,
     seed: int = 0,
     dtype: Arithmetic = "float32",
     device: Device = "cpu",
@@ -134,6 +147,17 @@ def fit(
         accumulate: minibatches of one update, which takes the mean of their gradients.
         decay: what the weight decay of adamw is for: all parameters, or weights, those of two and more dimensions.
         weight_decay: of adamw; 0.01 unless given.
+        units: the visible ones of a DBN: bernoulli, gaussian, learnt-gaussian or potts.
+        groups: of Potts units, as `--groups`.
+        persistent: whether the chains of a DBN's layers go on from step to step.
+        gibbs_steps: k of CD-k and PCD-k.
+        temperatures: of parallel tempering.
+        centred: whether units are centred at their means.
+        bias_start: "data": visible biases begin at the data's log-odds.
+        weight_cost: L2 penalty on the weights of RBMs.
+        likelihood_each: estimate the log-likelihood after so many epochs, and for the summary.
+        finetune_epochs: of a DBN with labels; 0 leaves it a model of its data (`Fit.density`).
+        binarise: how scaled values are made 0 or 1, as `--binarise`.
         seed: of everything but the module's initial weights: split, order of the data, noise.
         dtype: of the arithmetic, whatever the module's is.
         device: cuda: on a GPU, one for each process; auto: there, if torch sees one. The module is moved there while it

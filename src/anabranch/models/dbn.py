@@ -11,7 +11,7 @@ from anabranch.models.rbm import RBM, VisibleUnits
 
 
 class DBN(nn.Module):
-    """RBMs over layer sizes `(input, first, second, …)`; only the lowest may have Gaussian visible units.
+    """RBMs over layer sizes `(input, first, second, …)`; only the lowest may have Gaussian or Potts visible units.
 
     Each RBM's parameters are one flat tensor of their own, for the layers are trained one after another.
     """
@@ -21,6 +21,7 @@ class DBN(nn.Module):
         sizes: Sequence[int],
         *,
         units: VisibleUnits = "bernoulli",
+        groups: Sequence[int] = (),
         std: float = 0.01,
         generator: torch.Generator | None = None,
         dtype: torch.dtype = torch.float32,
@@ -28,7 +29,7 @@ class DBN(nn.Module):
         if len(sizes) < 2:
             raise UsageError(f"a DBN needs an input size and at least one layer, but got {list(sizes)}.")
         super().__init__()
-        self.rbms = nn.ModuleList(rbms(sizes, units=units, std=std, generator=generator, dtype=dtype))
+        self.rbms = nn.ModuleList(rbms(sizes, units=units, groups=groups, std=std, generator=generator, dtype=dtype))
 
     @classmethod
     def of(cls, rbms: Sequence[RBM]) -> "DBN":
@@ -99,6 +100,7 @@ def rbms(
     sizes: Sequence[int],
     *,
     units: VisibleUnits = "bernoulli",
+    groups: Sequence[int] = (),
     std: float = 0.01,
     generator: torch.Generator | None = None,
     dtype: torch.dtype = torch.float32,
@@ -106,4 +108,12 @@ def rbms(
     """The layers of a `DBN`, one after another, for whoever has no room for all."""
     kinds: list[VisibleUnits] = [units] + ["bernoulli"] * (len(sizes) - 2)
     for visible, hidden, kind in zip(sizes[:-1], sizes[1:], kinds, strict=True):
-        yield RBM(visible, hidden, units=kind, std=std, generator=generator, dtype=dtype)
+        yield RBM(
+            visible,
+            hidden,
+            units=kind,
+            groups=groups if kind == "potts" else (),
+            std=std,
+            generator=generator,
+            dtype=dtype,
+        )

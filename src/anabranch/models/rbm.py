@@ -5,8 +5,14 @@ restricted Boltzmann machines", 2010. With W [hidden, visible], visible bias a, 
 
     Bernoulli visible units:  E(v, h) = -a·v - b·h - h·Wv              v in {0, 1}, or probabilities in [0, 1]
     Gaussian visible units:   E(v, h) = |v - a|²/2 - b·h - h·Wv        unit variance: standardise the data
+    with learnt variance:     E(v, h) = Σ (v - a)²/2σ² - b·h - h·Wv    the W of Cho, Ilin & Raiko 2011 is σ² times ours
+    Potts visible units:      as Bernoulli ones, in groups of which exactly one is on; a group of one is Bernoulli
+
+In each, p(v | h) is proportional to exp(field · v), times exp(-v²/2σ²) of Gaussian units: the field is a/σ² + Wᵀh.
 """
 
+import math
+from collections.abc import Sequence
 from typing import Literal
 
 import torch
@@ -15,17 +21,20 @@ from torch.nn import functional as F
 
 from anabranch.errors import UsageError
 from anabranch.models.flat import flat_parameters
+from anabranch.models.potts import PottsGroups, potts_groups
 
-VisibleUnits = Literal["bernoulli", "gaussian"]
+VisibleUnits = Literal["bernoulli", "gaussian", "learnt-gaussian", "potts"]
+LEAST_VARIANCE = 0.01  # that is learnt: a constant column would else have an infinite likelihood
 
 
 class RBM(nn.Module):
-    """Stochastic binary hidden units over Bernoulli or Gaussian visible units.
+    """Stochastic binary hidden units over Bernoulli, Gaussian or Potts visible units.
 
     Args:
         visible: number of visible units.
         hidden: number of hidden units.
         units: kind of the visible units.
+        groups: of Potts units, the size of each.
         std: standard deviation of the initial weights; biases start at zero.
         generator: source of the initial weights.
     """
@@ -36,6 +45,7 @@ class RBM(nn.Module):
         hidden: int,
         *,
         units: VisibleUnits = "bernoulli",
+        groups: Sequence[int] = (),
         std: float = 0.01,
         generator: torch.Generator | None = None,
         dtype: torch.dtype = torch.float32,
@@ -44,7 +54,10 @@ class RBM(nn.Module):
             raise UsageError(
                 f"an RBM needs at least one unit in each layer, not {visible} visible and {hidden} hidden."
             )
+        if (units == "potts" or groups) and (units != "potts" or sum(groups) != visible or min(groups) < 1):
+            raise UsageError(f"Potts units, and no others, have groups, which add up to {visible}: not {list(groups)}.")
         super().__init__()
+        self.groups = tuple(groups)
         weight = torch.empty(hidden, visible, dtype=dtype)
         if not weight.is_meta:  # an outline has no values; torch would import its compiler for them, for a second
             weight.normal_(0, std, generator=generator)
@@ -65,9 +78,12 @@ class RBM(nn.Module):
         self.weight = nn.Parameter(weight)
         self.visible_bias = nn.Parameter(visible_bias)
         self.hidden_bias = nn.Parameter(hidden_bias)
+        if units == "learnt-gaussian":
+            self.log_variance = nn.Parameter(torch.full_like(visible_bias, math.log(1 - LEAST_VARIANCE)))
         self.requires_grad_(False)
         flat_parameters(self)
 
+    groups: tuple[int, ...] = ()
     place = 0, 0
     """How many hidden units come before and after those whose weights are here: see `anabranch.split.rbm`."""
 
@@ -85,6 +101,67 @@ class RBM(nn.Module):
         """Number of hidden units."""
         return self.weight.shape[0]
 
+    @property
+    def gaussian(self) -> bool:
+        """Whether the visible units are."""
+        return self.units.endswith("gaussian")
+
+    @property
+    def variance(self) -> Tensor:
+        """σ² [visible]; 1 unless it is learnt."""
+        learnt = self.units == "learnt-gaussian"
+        return LEAST_VARIANCE + self.log_variance.exp() if learnt else torch.ones_like(self.visible_bias)
+
+    @property
+    def bias_field(self) -> Tensor:
+        """The field [visible] where all hidden units are off."""
+        return self.visible_bias / self.variance if self.units == "learnt-gaussian" else self.visible_bias
+
+    def field(self, h: Tensor) -> Tensor:
+        """On the visible units: [batch, hidden] to [batch, visible]."""
+        return F.linear(h, self.weight.t(), self.bias_field)
+
+    def field_for(self, mean: Tensor, least: float = 0.001) -> Tensor:
+        """In which the visible units have this `mean` [visible], but no probability below the `least`."""
+        if self.gaussian:
+            return mean / self.variance
+        odds = mean.logit(least)
+        return torch.where(self._potts.alone, odds, mean.clamp(min=least).log()) if self.groups else odds
+
+    def mean_in(self, field: Tensor) -> Tensor:
+        """Of the visible units in a `field` [batch, visible]."""
+        if self.groups:
+            return self._potts.flat(self._potts.padded(field).softmax(2))
+        return field * self.variance if self.gaussian else torch.sigmoid(field)
+
+    def drawn_in(self, field: Tensor, generator: torch.Generator) -> Tensor:
+        """Their states, likewise."""
+        if self.groups:
+            return self._potts.drawn(field, generator)
+        mean = self.mean_in(field)
+        if self.gaussian:
+            return mean + torch.empty_like(mean).normal_(generator=generator) * self.variance.sqrt()
+        return bernoulli(mean, generator)
+
+    def log_normaliser(self, field: Tensor) -> Tensor:
+        """Log Σ_v exp(-`visible_energy`(v) + (field - `bias_field`) · v), or that integral: [batch]."""
+        if self.groups:
+            return self._potts.padded(field).logsumexp(2).sum(1)
+        if self.gaussian:
+            squares = (field.square() - self.bias_field.square()) * self.variance
+            return (squares + torch.log(2 * math.pi * self.variance)).sum(1) / 2
+        return F.softplus(field).sum(1)
+
+    def visible_energy(self, v: Tensor) -> Tensor:
+        """E(v, 0): [batch, visible] to [batch]."""
+        if self.gaussian:
+            return 0.5 * ((v - self.visible_bias).square() / self.variance).sum(dim=1)
+        return -F.linear(v, self.visible_bias)
+
+    @property
+    def _potts(self) -> PottsGroups:
+        return potts_groups(self.groups, self.weight.device)
+
     def forward(self, v: Tensor, shift: Tensor | None = None) -> Tensor:
         """p(h = 1 | v): [batch, visible] to [batch, hidden].
 
@@ -96,8 +173,7 @@ class RBM(nn.Module):
 
     def visible_mean(self, h: Tensor) -> Tensor:
         """E[v | h]: [batch, hidden] to [batch, visible]. A probability for Bernoulli units."""
-        activation = F.linear(h, self.weight.t(), self.visible_bias)
-        return torch.sigmoid(activation) if self.units == "bernoulli" else activation
+        return self.mean_in(self.field(h))
 
     def sample_hidden(self, v: Tensor, generator: torch.Generator, shift: Tensor | None = None) -> Tensor:
         """Binary hidden states drawn from p(h | v), with `shift` as in `forward`."""
@@ -105,17 +181,11 @@ class RBM(nn.Module):
 
     def sample_visible(self, h: Tensor, generator: torch.Generator) -> Tensor:
         """Visible states drawn from p(v | h)."""
-        mean = self.visible_mean(h)
-        if self.units == "bernoulli":
-            return bernoulli(mean, generator)
-        return mean + torch.empty_like(mean).normal_(generator=generator)
+        return self.drawn_in(self.field(h), generator)
 
     def free_energy(self, v: Tensor) -> Tensor:
         """F(v) = -log Σ_h exp(-E(v, h)): [batch, visible] to [batch]."""
-        hidden = F.softplus(F.linear(v, self.weight, self.hidden_bias)).sum(dim=1)
-        if self.units == "bernoulli":
-            return -F.linear(v, self.visible_bias) - hidden
-        return 0.5 * (v - self.visible_bias).square().sum(dim=1) - hidden
+        return self.visible_energy(v) - F.softplus(F.linear(v, self.weight, self.hidden_bias)).sum(dim=1)
 
     def reconstruction_error(self, v: Tensor) -> Tensor:
         """Squared error of one mean-field pass down and up again, summed over units: [batch, visible] to [batch]."""
@@ -137,7 +207,7 @@ class RBM(nn.Module):
         Raises:
             UsageError: the visible units are Gaussian, where a unit cannot be flipped.
         """
-        if self.units == "gaussian":
+        if self.units != "bernoulli":
             raise UsageError("pseudo-likelihood is for Bernoulli visible units: use the free energy for Gaussian ones.")
         flipped = v.clone()
         rows = torch.arange(len(v))
@@ -163,7 +233,7 @@ class RBM(nn.Module):
         v = torch.empty(count, self.visible, dtype=self.weight.dtype)
         if self.units == "bernoulli":
             return v.bernoulli_(0.5, generator=generator)
-        return v.normal_(generator=generator)
+        return self.drawn_in(v.zero_(), generator)
 
 
 def bernoulli(probability: Tensor, generator: torch.Generator) -> Tensor:

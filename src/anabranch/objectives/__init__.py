@@ -5,6 +5,7 @@ from anabranch.objectives.base import Objective, Precision, Ready
 from anabranch.objectives.contrastive import ContrastiveDivergence
 from anabranch.objectives.denoising import DenoisingAutoencoder
 from anabranch.objectives.feedforward import SigmoidBackPropagation
+from anabranch.objectives.likelihood import MaximumLikelihood
 from anabranch.objectives.outputs import Outputs, back_propagation
 from anabranch.objectives.plain import PlainContrastiveDivergence
 from anabranch.objectives.warm import warm_up
@@ -16,6 +17,7 @@ __all__ = [
     "ContrastiveDivergence",
     "DenoisingAutoencoder",
     "Loss",
+    "MaximumLikelihood",
     "Objective",
     "Outputs",
     "Penalised",

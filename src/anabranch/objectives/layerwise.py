@@ -4,6 +4,7 @@ from anabranch.models.rbm import RBM
 from anabranch.objectives.base import Objective, Precision
 from anabranch.objectives.contrastive import ContrastiveDivergence
 from anabranch.objectives.denoising import DenoisingAutoencoder
+from anabranch.objectives.likelihood import MaximumLikelihood
 from anabranch.objectives.noise import TorchStates
 from anabranch.objectives.plain import PlainContrastiveDivergence, PlainDenoisingAutoencoder
 
@@ -17,8 +18,14 @@ def contrastive_divergence(
     watched: bool = True,
     weight_cost: float = 0.0,
     precision: Precision = "float32",
+    centred: bool = False,
+    temperatures: int = 1,
 ) -> Objective:
-    """Of `rbm`, where its weights are; the arguments are those of `ContrastiveDivergence`."""
+    """Of `rbm`, where its weights are; the arguments are those of `ContrastiveDivergence` and `MaximumLikelihood`."""
+    if centred or temperatures > 1 or rbm.units in ("potts", "learnt-gaussian"):
+        return MaximumLikelihood(
+            rbm, k=k, chains=chains, temperatures=temperatures, centred=centred, weight_cost=weight_cost
+        )
     if rbm.weight.device.type == "cpu":
         return ContrastiveDivergence(
             rbm, k=k, chains=chains, sampled=sampled, watched=watched, weight_cost=weight_cost, precision=precision

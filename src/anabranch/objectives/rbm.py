@@ -8,6 +8,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from anabranch.errors import UsageError
 from anabranch.kernels import Noise
 from anabranch.models.rbm import RBM
 from anabranch.objectives.base import FlatObjective, Precision
@@ -30,6 +31,8 @@ class RBMObjective(FlatObjective[Noise]):
 
     def __init__(self, rbm: RBM, *, weight_cost: float, precision: Precision, seed: int) -> None:
         check_weight_cost(weight_cost)
+        if rbm.units not in ("bernoulli", "gaussian"):
+            raise UsageError(f"{rbm.units} units are trained by MaximumLikelihood: use that objective.")
         super().__init__(rbm, Noise(seed))
         self._weight_cost, self._linear = weight_cost, rbm.units == "gaussian"
         self._layer = Layer(self._weights, self._gradient, rbm.weight.shape, precision)

@@ -50,6 +50,7 @@ def check_settled(config: Config) -> None:
         check_penalty(options.penalty)
         return
     _check_drawn(config)
+    _check_likelihood(config)
     if find(name).minimises and options.pretraining == "contrastive":
         raise UsageError(
             f"{flag('strategy')} {name} minimises a function, and contrastive divergence is none: use "
@@ -108,7 +109,7 @@ def _refusal(config: Config, need: Need, options: list[str]) -> str | None:
             return unused(f"the layers of a dbn, of which {model} has none")
         case "fine-tuning" if not dbn:
             return unused(f"the fine-tuning of a dbn, which {model} is not")
-        case "network" if dbn:
+        case "network" if dbn and not config.training.likelihood_each:
             return unused(f"an mlp or a module, which {model} is not")
         case "denoising" | "contrastive" if layers != need:
             return unused(f"{flag('pretraining')} {need}, and this run has {layers}")
@@ -128,6 +129,8 @@ def _refusal(config: Config, need: Need, options: list[str]) -> str | None:
             return f"{first} does not go with {under}, which cuts the network into {flag('parts')}: leave it out."
         case "split" if config.parallel.split == 1:
             return f"{first} is for a network that several ranks share: add {flag('split')} 2."
+        case "whole layers" if config.layout.span > 1:
+            return unused("layers that are not shared out over several ranks")
         case "in step" if _goes_at_own_pace(config):
             return (
                 f"{first} needs workers in step, but those of {under} go at their own pace: choose another strategy, "
@@ -139,6 +142,22 @@ def _refusal(config: Config, need: Need, options: list[str]) -> str | None:
 def _goes_at_own_pace(config: Config) -> bool:
     name = config.parallel.strategy
     return isinstance(getattr(strategy(name, DEFAULT_RULE, config.strategy_options(name)), "hosting", None), Hosting)
+
+
+def _check_likelihood(config: Config) -> None:
+    """Refuse what `MaximumLikelihood` cannot do, and an early stop that would not see its likelihood."""
+    units, options = config.model.units, config.training
+    other_units = units in ("potts", "learnt-gaussian")
+    if other_units and (options.pretraining != "contrastive" or config.layout.span > 1):
+        raise UsageError(f"{flag('units', units)} is for RBMs on one rank each: leave out denoising, and any split.")
+    if options.temperatures > 1 and not options.persistent:
+        raise UsageError(f"{flag('temperatures')} is for chains that go on: add {flag('persistent')}.")
+    if (other_units or options.centred or options.temperatures > 1) and options.dtype == "bf16-mixed":
+        raise UsageError(
+            f"centring, tempering and such units have no bfloat16 products: use {flag('dtype', 'float32')}."
+        )
+    if options.patience is not None and options.patience < (each := options.likelihood_each or 1):
+        raise UsageError(f"{flag('patience')} {options.patience} ends before the next likelihood: use {each} or more.")
 
 
 def _check_drawn(config: Config) -> None:

@@ -11,6 +11,7 @@ import tyro
 from anabranch.data import TODAY, Rules, Scale
 from anabranch.data.augmentation.description import Augmentation
 from anabranch.data.formats.content import Header
+from anabranch.data.scaling import Binary
 from anabranch.data.targets import Problem
 from anabranch.fields import Usual
 from anabranch.models import Activation, Start, VisibleUnits
@@ -31,6 +32,7 @@ Kept = Literal["last", "best"]
 Arithmetic = Literal["auto", Precision]
 Device = Literal["auto", "cpu", "cuda"]
 Steps = Literal["auto", "suited", "plain"]
+BiasStart = Literal["zero", "data"]
 LayerObjective = Literal["contrastive", "denoising"]
 
 USUAL_VALIDATION = 0.1
@@ -73,6 +75,8 @@ class DataOptions:
     scale: Scale = "auto"
     """auto: to [0, 1], unless all values are; pictures in one range, tables column by column. minmax: so in any case.
     standard: mean 0, variance 1."""
+    binarise: Annotated[Binary | None, tyro.conf.arg(metavar="{threshold,inverted,sampled}")] = None
+    """Make scaled values 0 or 1, for likelihoods: by a threshold of 0.5, its inverse, or drawn once."""
     classes: Annotated[int | None, tyro.conf.arg(metavar="INT")] = None
     """Number of classes. By default they are counted from the labels."""
     augment: Annotated[str | None, tyro.conf.arg(metavar="TERMS")] = None
@@ -99,7 +103,10 @@ class ModelOptions:
     cifar-quick, or module:function returning a torch module. Plain 'dbn', 'mlp' and 'cnn' fit the data: a dbn has
     three layers for pictures, one of 100 for tables. docs/convolutional.md lists the layers of a cnn."""
     units: VisibleUnits = setting("bernoulli", "dbn")
-    """Visible units of the lowest RBM; gaussian ones have --scale standard unless another is given."""
+    """Visible units of the lowest RBM; gaussian ones have --scale standard unless another is given.
+    learnt-gaussian: each learns its variance. potts: a softmax for each column of words or whole numbers."""
+    groups: Annotated[str | None, tyro.conf.arg(metavar="SIZES")] = setting(None, "dbn")
+    """Of potts units, where the data are one-hot already: one size for all groups (21), or each one's (3,2,5)."""
     initial_std: float = setting(Usual(0.01), "dbn")
     """Standard deviation of the initial RBM weights. 0.1 for a DBN that learns in few steps, unless given."""
     activation: Activation = setting("relu", "activation")
@@ -173,6 +180,17 @@ class TrainingOptions:
     """k of CD-k and PCD-k."""
     persistent: bool = setting(False, "dbn", "contrastive")
     """Persistent contrastive divergence, with as many chains as a minibatch has examples."""
+    temperatures: int = setting(1, "dbn", "contrastive", "whole layers", least=1)
+    """Parallel tempering: each --persistent chain has so many, with inverse temperatures evenly from 1 to 0."""
+    centred: bool = setting(False, "dbn", "contrastive", "whole layers")
+    """Centre all units at their means (Melchior et al. 2016): a better likelihood, also of inverted data."""
+    bias_start: BiasStart = setting("zero", "dbn", "whole layers")
+    """Initial visible biases. data: the log-odds of the data's means, or these means themselves for gaussian units."""
+    likelihood_each: Annotated[int | None, tyro.conf.arg(metavar="EPOCHS")] = setting(
+        None, "dbn", "contrastive", "whole layers", least=1
+    )
+    """Estimate the log-likelihood of held-out examples so often, roughly, and carefully in the end.
+    --patience and --keep best then watch it."""
     draw: Annotated[str | None, tyro.conf.arg(metavar="PARTS")] = setting(None, "dbn", "contrastive")
     """Sample binary states in place of an RBM's probabilities. Give one of these, or reconstruction,outputs.
     reconstruction: of the visible units in the negative phase.
@@ -353,6 +371,7 @@ class Config:
             "problem": data.problem or implied,
             "ignore": separated(data.ignore or ""),
             "sample_weight": None if (data.sample_weight or "").startswith(PROGRAM) else data.sample_weight,
+            "categorical": self.model.units == "potts" and self.model.groups is None,
             "subsample": 1.0 if data.subsample is None else data.subsample,
         }
 

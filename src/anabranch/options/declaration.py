@@ -16,6 +16,7 @@ Need = Literal[
     "parameter server",
     "no parts",
     "split",
+    "whole layers",
     "in step",
 ]
 """What a run must have for an option to act: `checks.py` finds out whether it has."""

@@ -115,7 +115,7 @@ def chosen_steps(config: Config, made: Config) -> str:
 
 def with_scale(config: Config) -> Config:
     """`config` with the scaling that Gaussian units want, if none is given."""
-    wanted = config.model.units == "gaussian" and config.data.scale == "auto"
+    wanted = config.model.units.endswith("gaussian") and config.data.scale == "auto"
     if not (wanted and _suits(config, PhaseOptions.of(config.training))):
         return config
     return config.changed(scale="standard")

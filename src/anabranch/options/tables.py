@@ -10,7 +10,17 @@ from anabranch.options.config import Config, RunOptions, TrainingOptions
 from anabranch.options.model import ModelDescription
 from anabranch.system.toml import read_tables
 
+_PCD = {"persistent": True, "batch_size": 100, "momentum": 0.0, "weight_cost": 0.0, "bias_start": "data"}
+_MELCHIOR: dict[str, dict[str, Any]] = {  # as PyDeep, the library of Melchior, Fischer & Wiskott 2016, has it
+    "data": {"data": "mnist", "binarise": "threshold"},
+    "model": {"model": "dbn:784-16", "initial_std": 0.01},
+    "training": _PCD | {"epochs": 50, "learning_rate": 0.01, "centred": True, "likelihood_each": 5},
+    "finetuning": {"finetune_epochs": 0},
+}
+
 PRESETS: dict[str, dict[str, Any]] = {
+    "melchior": _MELCHIOR,
+    "melchior-plain": _MELCHIOR | {"training": _MELCHIOR["training"] | {"centred": False}},
     # De Filippo De Grazia, Stoianov & Zorzi 2012: 784-500-500-2000, minibatches of 125, 50 epochs a layer as in Hinton
     # & Salakhutdinov 2006, fine-tuning on one processor. The paper leaves the fine-tuning's method open,
     # but ends it by the error, where ours has a fixed length; docs/degrazia2012.md says more.

@@ -22,7 +22,7 @@ from anabranch.types import Step
 if TYPE_CHECKING:
     from torch.utils.tensorboard import SummaryWriter
 
-FIGURES = ("loss", "error", "test_error", "test_loss", "learning_rate", "waiting", "staleness")
+FIGURES = ("loss", "error", "test_error", "test_loss", "log_likelihood", "learning_rate", "waiting", "staleness")
 """Of the line of an epoch, where it has them; and `samples_per_second`, which follows from two lines."""
 
 

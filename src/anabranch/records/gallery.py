@@ -84,7 +84,12 @@ def write_gallery(
 
 def locate(mistakes: list[dict[str, Any]], examples: Examples, preparation: Preparation | None) -> None:
     """Add to each mistake where it is stored, and the cells of its row if that is one of a narrow table."""
-    narrow = preparation and preparation.kind == "table" and 0 < len(preparation.columns) <= _MOST_COLUMNS
+    narrow = (
+        preparation
+        and preparation.kind == "table"
+        and not preparation.scaling.binary
+        and 0 < len(preparation.columns) <= _MOST_COLUMNS
+    )
     for one in mistakes:
         if examples.origin is not None:
             one[examples.origin.kind] = examples.origin.places[[one["row"]]].tolist()[0]

@@ -80,7 +80,7 @@ class RunJournal:
         self.more_records: Callable[[], list[Record]] = list
         self.records: list[Record] = [self._recorder] if self._recorder else []
         self.finished: list[dict[str, Any]] = list(found.finished) if found else []
-        self.test: Callable[[], dict[str, float]] | None = None
+        self.test: Callable[[EpochReport], dict[str, float]] | None = None
         self.metrics: Callable[[], dict[str, float | None]] | None = None
         self.pausing = 1.0
         self._clock, self._spent, self._verbose = clock, spent, verbose
@@ -189,10 +189,14 @@ class RunJournal:
         if self._leads:
             if self.judges():
                 began = time.monotonic()
-                more |= self.test() if self.test else {}
+                more |= self.test(report) if self.test else {}
                 more |= {"metrics": self.metrics()} if self.metrics else {}
                 self._began += self.pausing * (time.monotonic() - began)
             wishes = [record.epoch(report, self._running["seconds"], more, self._ranks) for record in self.records]
+            if "log_likelihood" in more:
+                self._display.say(
+                    f"{report.task}: epoch {report.epoch + 1}, log-likelihood {more['log_likelihood']:.2f}"
+                )
             if self._verbose:
                 self._display.on_ranks(self._ranks)
             self._display.on_epoch(replace(report, last=report.last or any(wishes)))

@@ -18,7 +18,7 @@ from anabranch.strategies import Hosting
 from anabranch.strategies.own_pace.quorum import LEFT_OUT
 from anabranch.system.files import write_json
 from anabranch.system.tensorfile import write_tensors
-from anabranch.wording import counted, quoted, regression_text
+from anabranch.wording import COLUMNS, counted, likelihood_lines, quoted, regression_text, wrapped
 
 
 def write_results(
@@ -132,6 +132,8 @@ def sentences(summary: dict[str, Any], folder: RunFolder) -> list[str]:
     compressed = f", compressed ({summary['compress']})" if summary.get("compress") else ""
     then = f", then {summary['finetune_strategy']}" if summary.get("finetune_strategy") else ""
     lines.append(f"{summary['strategy']}{every}{compressed}{then}, {staff}")
+    if found := summary.get("likelihood"):
+        lines += [*wrapped(found["says"], COLUMNS), *(one for one in likelihood_lines(found) if one != answer(summary))]
     lines.append(f"results in {folder.path}:")
     lines.append("  summary.json, model.safetensors, steps.jsonl, config.toml, checkpoints/")
     lines.append(f"  tensorboard/ (tensorboard --logdir {quoted(folder.path)})" if folder.events.is_dir() else "")
@@ -143,6 +145,8 @@ def answer(summary: dict[str, Any]) -> str:
     part, error = summary.get("measured_on", "test"), summary["test_error"]
     if "regression" in summary:
         return f"{part} {regression_text(summary['regression'])}"
+    if error is None and "likelihood" in summary:
+        return likelihood_lines(summary["likelihood"])[-1]
     return "" if error is None else f"{part} error {100 * error:.2f} %"
 
 

@@ -5,6 +5,7 @@ from collections.abc import Iterator, Sequence
 from anabranch.report.charts import Axis, Series, lines
 from anabranch.report.page import Chart, Section
 from anabranch.report.records import Json, Run, held_out
+from anabranch.wording import likelihood_lines
 
 FEW_EPOCHS = 12  # that all have a number on the axis
 
@@ -12,6 +13,7 @@ FEW_EPOCHS = 12  # that all have a number on the axis
 def learning_section(runs: Sequence[Run]) -> Section:
     """How the runs learnt."""
     charts = [
+        *likelihood_charts(runs),
         *test_error_charts(runs),
         *loss_charts(runs),
         *epoch_charts(runs),
@@ -23,8 +25,10 @@ def learning_section(runs: Sequence[Run]) -> Section:
 
 
 def _remarks(runs: Sequence[Run]) -> Iterator[str]:
-    """What is to be said of those that have learnt nothing."""
+    """What is to be said of likelihoods, and of those that have learnt nothing."""
     for run in runs:
+        if found := (run.summary or {}).get("likelihood"):
+            yield f"{run.name}: {'; '.join(likelihood_lines(found))}. {found['says']}"
         for task in run.summary["tasks"] if run.summary else ():
             if task.get("remark"):
                 whose = task["task"].capitalize() if len(runs) == 1 else f"{run.name}, {task['task']}"
@@ -93,6 +97,21 @@ def loss_charts(runs: Sequence[Run]) -> list[Chart]:
     return [
         lines("test-loss", f"{part.capitalize()} loss after each epoch", note, series, epoch_axis(series), Axis("loss"))
     ]
+
+
+def likelihood_charts(runs: Sequence[Run]) -> list[Chart]:
+    """The log-likelihood of the held-out examples, where it was followed."""
+    series = [
+        Series(task if len(runs) == 1 else run.name, places(found), [line["log_likelihood"] for line in found])
+        for run in runs
+        for task in run.tasks
+        if (found := [line for line in run.course(task) if "log_likelihood" in line])
+    ]
+    if not series:
+        return []
+    note = "Higher is better. Of large machines a rough estimate, which may be too high; of upper layers a lower bound."
+    title = f"{held_out(runs).capitalize()} log-likelihood"
+    return [lines("likelihood", title, note, series, epoch_axis(series), Axis("nats an example"))]
 
 
 def figure_charts(runs: Sequence[Run]) -> list[Chart]:

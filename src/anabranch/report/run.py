@@ -9,7 +9,7 @@ from anabranch.report.page import Page, Section, Tile
 from anabranch.report.records import Json, Run
 from anabranch.report.setup import setup_section
 from anabranch.report.spending import time_section
-from anabranch.wording import counted, regression_text, seconds_text
+from anabranch.wording import counted, likelihood_lines, regression_text, seconds_text
 
 
 def run_page(run: Run) -> Page:
@@ -36,6 +36,9 @@ def verdict(run: Run) -> str:
         return f"{100 * summary['test_error']:.2f} % {run.held_out} error"
     if "regression" in summary:
         return regression_text(summary["regression"])
+    if "likelihood" in summary:
+        line = likelihood_lines(summary["likelihood"])[-1]
+        return line[0].upper() + line[1:]
     last = summary["tasks"][-1]
     return f"{last['quantity'].capitalize()} {shown(last['error'])}"
 

@@ -37,6 +37,7 @@ def draw(plan: SplitPlan, title: str) -> Figure:
     axes.set_yticks(range(len(layers)), [f"{_name(cell)}, {_cut(cell)}" for _, cell in layers])
     axes.tick_params(length=0)
     axes.spines[:].set_visible(False)
+    axes.set_ylabel("layer")
     axes.set_xlabel("each rank's part of a layer's outputs; at dotted lines they are exchanged")
     if plan.ranks > MOST_NAMED:
         ends = [Patch(color=_colour(rank, plan.ranks), label=f"rank {rank}") for rank in (0, plan.ranks - 1)]

@@ -9,6 +9,7 @@ import torch
 from torch import nn
 
 from anabranch.data import TODAY, Dataset, Rules
+from anabranch.data.encoding import Encoding
 from anabranch.data.ranges import is_square
 from anabranch.errors import UsageError, flag
 from anabranch.models import DBN, mlp
@@ -54,7 +55,7 @@ def build_model(options: ModelOptions, dataset: Dataset, seed: int, numerics: Nu
         UsageError: the initial standard deviation is none, or a Python path leads to no function or no module, or to
             a module that does not fit the data.
     """
-    model = untried_model(options, seed, numerics)
+    model = untried_model(options, seed, numerics, dataset.preparation.encoding if dataset.preparation else ())
     if not options.description.layered:
         model = _brought(model, numerics.device)
         dataset = as_taken(model, dataset, numerics)
@@ -82,7 +83,7 @@ def outlined(
         return build(options, dataset, seed, numerics)
 
 
-def untried_model(options: ModelOptions, seed: int, numerics: Numerics) -> nn.Module:
+def untried_model(options: ModelOptions, seed: int, numerics: Numerics, encoding: Encoding = ()) -> nn.Module:
     """As `build_model`, where there are no data that a module of the user's own could be tried out on.
 
     Raises:
@@ -91,20 +92,37 @@ def untried_model(options: ModelOptions, seed: int, numerics: Numerics) -> nn.Mo
     if not (math.isfinite(options.initial_std) and options.initial_std >= 0):
         raise UsageError(f"the weights' standard deviation must be 0 or more, not {options.initial_std}: try 0.01.")
     if options.description.layered:
-        return build_network(options, seed, numerics)
+        return build_network(options, seed, numerics, encoding)
     with torch.random.fork_rng(devices=[]):
         torch.manual_seed(derive_seed(_STREAM, seed))
         return _call(options.model).to(numerics.weights)
 
 
-def build_network(options: ModelOptions, seed: int, numerics: Numerics) -> nn.Module:
+def build_network(options: ModelOptions, seed: int, numerics: Numerics, encoding: Encoding = ()) -> nn.Module:
     """The network of ours that `options.model` describes, sizes and all, with weights from `seed`."""
     sizes, chance, dtype = options.description.sizes, generator(_STREAM, seed), numerics.weights
     if options.description.of_pictures:
         return convolutional(options.description, options.activation, chance, dtype)
     if options.description.kind == "dbn":
-        return DBN(sizes, units=options.units, std=options.initial_std, generator=chance, dtype=dtype)
+        return DBN(
+            sizes,
+            units=options.units,
+            groups=_groups(options, encoding),
+            std=options.initial_std,
+            generator=chance,
+            dtype=dtype,
+        )
     return mlp(sizes, activation=options.activation, start=options.mlp_start, generator=chance, dtype=dtype)
+
+
+def _groups(options: ModelOptions, encoding: Encoding) -> list[int]:
+    """Of Potts units: as they are given, or as the data's columns were encoded."""
+    if options.groups is None:
+        return [size for column in encoding for size in column.groups] if options.units == "potts" else []
+    sizes = [int(word) if word.isdecimal() else 0 for word in options.groups.split(",")]
+    if options.units != "potts" or not all(sizes):
+        raise UsageError(f"{flag('groups')} goes with {flag('units', 'potts')}, and has sizes: such as 21, or 3,2,5.")
+    return sizes if sizes[1:] else sizes * (options.description.sizes[0] // sizes[0])
 
 
 def layers(options: ModelOptions, seed: int, numerics: Numerics) -> Iterator[nn.Module]:

@@ -26,6 +26,7 @@ def load_data(config: Config, display: Display) -> Dataset:
         classes=options.classes,
         validation_fraction=0.0 if looked_at else options.validation_fraction,
         dtype=config.training.kept,
+        binarise=options.binarise,
         narrow=True,
     )
     tell_data(dataset, display)

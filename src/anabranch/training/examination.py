@@ -3,6 +3,7 @@
 import math
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
+from typing import Any
 
 import torch
 from torch import nn
@@ -10,8 +11,10 @@ from torch import nn
 from anabranch.data.transfer import moved
 from anabranch.errors import DivergedError
 from anabranch.evaluation.judgement import Judgement, judge
+from anabranch.evaluation.likelihood import likelihood
 from anabranch.evaluation.measures import CHUNK, mean_loss, measured
 from anabranch.evaluation.regression import Regression, regress
+from anabranch.models import DBN
 from anabranch.objectives import Loss
 from anabranch.objectives.outputs import LOSSES
 from anabranch.records.progress import Display
@@ -45,7 +48,7 @@ class Examination:
         scaling = self.run.dataset.targets
         return regress(network, self._batches(network), scaling) if scaling else None
 
-    def after_epoch(self, network: nn.Module) -> dict[str, float]:
+    def after_epoch(self, network: nn.Module, _: object) -> dict[str, float]:
         """The error of a classifier, and the loss if it is ours and a number; as the record names them."""
         if self.classifies:
             judgement = self.judgement(network)
@@ -53,6 +56,13 @@ class Examination:
         else:
             found, loss = {}, mean_loss(network, LOSSES["linear"], self._batches(network))
         return found | ({"test_loss": loss} if self.run.parts.loss is None and math.isfinite(loss) else {})
+
+    def likelihood(self, model: nn.Module) -> dict[str, Any]:
+        """For the summary, if it was asked for."""
+        config, dataset = self.run.config, self.run.dataset
+        if not (isinstance(model, DBN) and config.training.likelihood_each):
+            return {}
+        return {"likelihood": likelihood(model, {"training": dataset.train, config.measured_on: dataset.test})}
 
     def loss(self, network: nn.Module, loss: Loss) -> dict[str, float | None]:
         """Of a loss that a program gives; None where it cannot take the test examples, for the network is trained."""

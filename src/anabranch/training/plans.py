@@ -73,6 +73,10 @@ def pretraining(config: Config) -> Phase[Pretraining]:
         accumulate=phase.accumulate,
         draw=Draw.parse(options.draw),
         corruption=options.corruption if options.pretraining == "denoising" else None,
+        centred=options.centred,
+        temperatures=options.temperatures,
+        biased=options.bias_start == "data",
+        keep_best=options.keep == "best",
     )
     workers = config.parallel.workers
     return Phase(plan, phase.batch * phase.accumulate, workers, _servers(config, name), find(name), make)

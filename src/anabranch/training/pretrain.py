@@ -25,10 +25,12 @@ from anabranch.objectives import Accumulated, Objective, Precision
 from anabranch.objectives.contrastive import check_settings
 from anabranch.objectives.denoising import check_corruption
 from anabranch.objectives.layerwise import contrastive_divergence, denoising
+from anabranch.objectives.likelihood import start_at
 from anabranch.options.phase import Draw
 from anabranch.seeding import derive_seed
 from anabranch.strategies import Journal, Shard, Staged, Stopping, Strategy, Task, as_it_is, carry_out
 from anabranch.strategies.shard import Renewed, Rows, rows_in, taken_each
+from anabranch.training.likelihood_watch import LikelihoodWatch
 from anabranch.training.placed import placed
 from anabranch.types import Batch
 
@@ -51,6 +53,10 @@ class Pretraining:
         accumulate: minibatches of an update.
         draw: which units are binary where they may as well be probabilities.
         corruption: of denoising autoencoders, which take the place of RBMs; None: contrastive divergence.
+        centred: as of `MaximumLikelihood`.
+        temperatures: likewise.
+        biased: whether visible biases begin at the data's means.
+        keep_best: whether a layer keeps the weights of its epoch with the lowest error.
     """
 
     strategy: Strategy
@@ -63,6 +69,10 @@ class Pretraining:
     accumulate: int = 1
     draw: Draw = field(default_factory=Draw)
     corruption: float | None = None
+    centred: bool = False
+    temperatures: int = 1
+    biased: bool = False
+    keep_best: bool = False
 
     def __post_init__(self) -> None:
         check_settings(self.k, self.chains, self.weight_cost)
@@ -82,10 +92,11 @@ def pretrain(
     comm: Communicator,
     journal: Journal,
     staged: Staged = as_it_is,
+    watch: LikelihoodWatch | None = None,
 ) -> None:
     """Train the RBMs of `dbn` in place, lowest first. Every rank calls it with its own shard and an equal `dbn`.
 
-    What is trained is `staged` of each layer's objective.
+    What is trained is `staged` of each layer's objective. A `watch` that has a validation part decides when each ends.
 
     Raises:
         DivergedError: a layer's loss or weights are no longer finite.
@@ -95,20 +106,33 @@ def pretrain(
     for number, rbm in enumerate(dbn.layers):
         name = layer_name(number, rbm)
         if not journal.is_finished(name):
+            restored = journal.restored(name)
+            if plan.biased and restored is None:
+                start_at(rbm, _mean(shard.whole or shard.source).to(rbm.weight), centred=plan.centred)
+            measure = watch.begin(number, restored, leads=comm.rank == 0) if watch else None
             task = Task(
                 staged(_objective(rbm, plan), name, comm),
                 shard,
                 plan.stopping,
                 seed=layer_seed(plan, number, shard.rank),
                 name=name,
-                restored=journal.restored(name),
+                restored=restored,
                 monitor=journal,
-                quantity=plan.quantity,
+                measure=measure,
+                quantity="negative log-likelihood" if measure else plan.quantity,
+                keep_best=plan.keep_best,
             )
             carry_out(plan.strategy, task, comm, journal)  # (1*) to (7)
+            if plan.keep_best:
+                task.restore_best(comm)
         if number + 1 < len(dbn.layers):
             seed = derive_seed(plan.seed, number, _OUTPUTS) if plan.draw.outputs else None
             shard = propagate(shard, rbm, rows, seed)  # (8), (9*)
+
+
+def _mean(rows: Rows) -> Tensor:
+    """Of some thousand, spread evenly: the same on every rank, without a message."""
+    return rows.take(torch.arange(0, len(rows), -(-len(rows) // CHUNK)), torch.float32).x.mean(0)
 
 
 def layer_seed(plan: Pretraining, number: int, rank: int) -> int:
@@ -205,6 +229,8 @@ def _of_minibatch(rbm: RBM, plan: Pretraining) -> Objective:
         rbm,
         k=plan.k,
         chains=plan.chains,
+        centred=plan.centred,
+        temperatures=plan.temperatures,
         sampled=plan.draw.reconstruction or (plan.chains > 0 and rbm.units == "bernoulli"),
         weight_cost=plan.weight_cost,
         precision=plan.precision,

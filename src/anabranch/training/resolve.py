@@ -9,6 +9,7 @@ from torch.nn.modules.batchnorm import _NormBase
 
 from anabranch.data import Dataset, check_sharding, check_unit_interval, smallest_batch
 from anabranch.data.augmentation.rows import augmented
+from anabranch.data.encoding import MOST_CATEGORIES
 from anabranch.data.magnitude import (
     offset_of,
     tell_absent_classes,
@@ -18,6 +19,7 @@ from anabranch.data.magnitude import (
     variance_of,
 )
 from anabranch.errors import UsageError, flag
+from anabranch.evaluation.likelihood import possible
 from anabranch.models import DBN, mlp
 from anabranch.objectives import Precision, warm_up
 from anabranch.objectives.numerics import FLOAT32
@@ -71,7 +73,7 @@ def resolve(
         dataset = as_taken(outline, dataset, FLOAT32)
     supervised = bool(dataset.outputs and (config.finetuning.finetune_epochs or not isinstance(outline, DBN)))
     dataset = weighed(dataset, config.data.class_weight, usual_loss=supervised and parts.loss is None)
-    gaussian = isinstance(outline, DBN) and outline.layers[0].units == "gaussian"
+    gaussian = isinstance(outline, DBN) and outline.layers[0].gaussian
     pooled = dataset.partitions
     variance = (pooled.variance if pooled else variance_of(dataset.train)) if gaussian else None
     made = settled(
@@ -92,6 +94,8 @@ def resolve(
     precision = choose(config.training.dtype, display.say)
     config = config.changed(threads=threads, dtype=precision)
     run = _checked(config, dataset, parts, threads, layerwise=isinstance(outline, DBN))
+    if isinstance(outline, DBN) and (groups := outline.layers[0].groups):
+        _check_one_hot(groups, dataset)
     if not any(isinstance(part, TAKING_ANY_SIZE) for part in outline.modules()):
         tell_large_inputs(dataset.train, dataset.name, "choose the scale standard (or minmax, for pictures)")
     tell_idle(dataset.examples, run.workers, run.training.entry)
@@ -133,7 +137,7 @@ def _checked(config: Config, dataset: Dataset, parts: UserObjects, threads: int,
     training = plans.pretraining(config) if layerwise else plans.training(config)
     check_settled(config)
     augmented(dataset, config.data.augmentation, config.training.seed)  # refuses what are no pictures
-    if kind == "dbn" and config.model.units == "bernoulli":
+    if kind == "dbn" and config.model.units in ("bernoulli", "potts"):
         check_unit_interval(dataset.train, dataset.name)
     labelled = config.finetuning.finetune_epochs and dataset.outputs
     finetuning = _finetuning(config, examples) if layerwise and labelled else None
@@ -145,6 +149,14 @@ def _checked(config: Config, dataset: Dataset, parts: UserObjects, threads: int,
     return ResolvedRun(
         config, dataset, parts, config.layout.hosting, threads, config.training.numerics, training, finetuning
     )
+
+
+def _check_one_hot(groups: tuple[int, ...], dataset: Dataset) -> None:
+    if not all(possible(groups, batch.x).all() for batch in dataset.train.chunks()):
+        raise UsageError(
+            f"Potts units need one category of each group in every row, which {dataset.name} has not: see that "
+            f"{flag('groups')} fits, and that no column has more than {MOST_CATEGORIES} categories."
+        )
 
 
 def _check_accumulated(options: PhaseOptions, share: int) -> None:

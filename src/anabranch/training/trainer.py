@@ -36,6 +36,7 @@ from anabranch.training.data import same_data
 from anabranch.training.data_servers import Read, as_they_are, examples, prefetched, with_data_servers
 from anabranch.training.divided import Divided
 from anabranch.training.examination import Examination
+from anabranch.training.likelihood_watch import LikelihoodWatch
 from anabranch.training.placed import placed
 from anabranch.training.plans import FINE_TUNING, TRAINING, Phase, taking_part
 from anabranch.training.prefetching import Prefetcher
@@ -179,6 +180,7 @@ class Trainer:
         work = {task: one for task, one in known.items() if run.phase_of(task).entry.counted}
         tasks = with_speeds(journal.finished, work, run.numerics.precision)
         seconds = time.monotonic() - began
+        scores = {"regression": regression.scores} if regression else {"auc": judgement.auc} if judgement else {}
         earlier = journal.earlier_seconds
         summary = write_results(
             self.folder,
@@ -192,7 +194,7 @@ class Trainer:
             earlier,
             run.dataset.preparation,
             tests.metrics(network) if network is not None else None,
-            {"regression": regression.scores} if regression else {"auc": judgement.auc} if judgement else {},
+            tests.likelihood(model) | scores,
         )
         return summary | lost
 
@@ -238,7 +240,12 @@ class Trainer:
         group = taking_part(own.team, phase.workers, phase.servers)
         if group is not None:
             patterns = replace(self._shard(group, phase), dtype=self.resolved.numerics.patterns)
-            pretrain(model, patterns, phase.plan, group, journal, self.staged)
+            options, watch = self.resolved.config.training, None
+            if options.likelihood_each:
+                watch = LikelihoodWatch(model, self.resolved.dataset, options.likelihood_each, options.epochs)
+                journal.test, journal.pausing = watch.after_epoch, _pausing(phase.plan.strategy, group)
+            pretrain(model, patterns, phase.plan, group, journal, self.staged, watch)
+            journal.test = None
         if phase.servers + phase.workers < own.team.size:  # the others serve in fine-tuning, and begin there
             share_tensors(offstage(own.team), model.state_dict().values())
         own.gather(model, journal)

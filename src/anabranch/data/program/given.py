@@ -21,7 +21,7 @@ from anabranch.data.program.found import of_pair, of_torch
 from anabranch.data.program.frames import features_of, is_frame, is_table, table_content
 from anabranch.data.program.limits import beside, check_limits
 from anabranch.data.program.loader import taken_from
-from anabranch.data.scaling import Scale
+from anabranch.data.scaling import Binary, Scale
 from anabranch.data.sources import TODAY, Manner, Rules, read
 from anabranch.data.targets import Problem, is_regression, weight_tensor
 from anabranch.data.tensors import Array
@@ -57,6 +57,8 @@ def as_dataset(
     ignore: Sequence[str] = (),
     sample_weight: str | None = None,
     subsample: float = 1.0,
+    categorical: bool = False,
+    binarise: Binary | None = None,
     weights: object = None,
 ) -> tuple[Dataset, Shape | None]:
     """A data set, and the shape of one example where that is no row: ours are rows [features].
@@ -85,6 +87,8 @@ def as_dataset(
         ignore: as for `load`.
         sample_weight: as for `load`.
         subsample: as for `load`.
+        categorical: as for `load`.
+        binarise: as for `load`.
         weights: of the examples of `data`, as numbers.
 
     Raises:
@@ -95,8 +99,8 @@ def as_dataset(
     def make(name: str, parts: Parts, scale: Scale) -> Dataset:
         if weights is not None:
             parts = replace(parts, train=replace(parts.train, weights=weight_tensor(weights, len(parts.train))))
-        split = partial(assemble, seed=seed, test_fraction=test_fraction, subsample=subsample)
-        return split(name, parts, scale=scale, regression=regression, dtype=dtype, pool=pool)
+        split = partial(assemble, seed=seed, test_fraction=test_fraction, subsample=subsample, categorical=categorical)
+        return split(name, parts, scale=scale, regression=regression, dtype=dtype, binarise=binarise, pool=pool)
 
     schema = Schema(encoding=None, ignored=tuple(ignore), weights=sample_weight)
     if is_table(data, schema):
@@ -114,8 +118,8 @@ def as_dataset(
                     "an anabranch.Dataset is scaled and numbered by its own examples, and the other ranks' by theirs: "
                     "with partitioned give a path, or arrays."
                 )
-            if weights is not None or subsample != 1 or (problem == "regression" and not data.targets):
-                raise UsageError("an anabranch.Dataset is ready: give problem, sample_weight and subsample to load.")
+            if weights is not None or binarise or subsample != 1 or (problem == "regression" and not data.targets):
+                raise UsageError("an anabranch.Dataset is ready: say how to read it to load, not to fit.")
             return data, None
         manner = Manner(labels, None, None, schema, regression, own_module, rules, header, problem)
         parts = read(data, manner)
@@ -123,7 +127,7 @@ def as_dataset(
     for name, value in (("labels", labels), ("header", header)):
         if value is not None:
             raise UsageError(f"{name} is {value!r}, but only files have columns: give a pair (features, labels).")
-    found = partial(_arrays, seed=seed, anew=anew, own_module=own_module)
+    found = partial(_arrays, seed=seed, anew=anew and not (categorical or binarise), own_module=own_module)
     x, y = found(data, "the training data", length=length, trained=True)
     x_test, y_test = None, None
     if test is not None:
