@@ -13,7 +13,7 @@ from anabranch.system.toml import read_tables
 _PCD = {"persistent": True, "batch_size": 100, "momentum": 0.0, "weight_cost": 0.0, "bias_start": "data"}
 _MELCHIOR: dict[str, dict[str, Any]] = {  # as PyDeep, the library of Melchior, Fischer & Wiskott 2016, has it
     "data": {"data": "mnist", "binarise": "threshold"},
-    "model": {"model": "dbn:784-16", "initial_std": 0.01},
+    "model": {"model": "dbn:784-16", "initial_std": 0.2},
     "training": _PCD | {"epochs": 50, "learning_rate": 0.01, "centred": True, "likelihood_each": 5},
     "finetuning": {"finetune_epochs": 0},
 }
