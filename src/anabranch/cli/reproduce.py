@@ -41,6 +41,7 @@ goes on where it was.
   anabranch reproduce coates2013                          some minutes
   anabranch reproduce dziwulski2016 --quick               some minutes
   anabranch reproduce chilimbi2014 --quick                some minutes
+  anabranch reproduce melchior2016 --quick                some minutes
   anabranch reproduce degrazia2012 --dtype bf16-mixed     hours, in bfloat16
   anabranch reproduce degrazia2012 --repeats 1            one network of each figure; --repeats 5 goes on from there
   anabranch reproduce degrazia2012 --quick --dtype auto   what is fast here
@@ -54,7 +55,7 @@ class Arguments:
     """All options of `anabranch reproduce`."""
 
     paper: tyro.conf.Positional[Annotated[str, tyro.conf.arg(metavar="PAPER")]]
-    """degrazia2012, ma2014, alowaisheq2015, dean2012, coates2013, dziwulski2016 or chilimbi2014."""
+    """degrazia2012, ma2014, alowaisheq2015, dean2012, coates2013, dziwulski2016, chilimbi2014 or melchior2016."""
     quick: bool = False
     """A shorter form, of minutes; it says what it leaves out."""
     repeats: Annotated[

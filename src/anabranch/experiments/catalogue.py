@@ -8,6 +8,7 @@ from anabranch.experiments.papers.dean2012.experiment import Dean2012
 from anabranch.experiments.papers.degrazia2012.experiment import DeGrazia2012
 from anabranch.experiments.papers.dziwulski2016 import Dziwulski2016
 from anabranch.experiments.papers.ma2014.experiment import Ma2014
+from anabranch.experiments.papers.melchior2016 import Melchior2016
 
 PAPERS: dict[str, Paper] = {
     "degrazia2012": DeGrazia2012(),
@@ -17,4 +18,5 @@ PAPERS: dict[str, Paper] = {
     "coates2013": Coates2013(),
     "dziwulski2016": Dziwulski2016(),
     "chilimbi2014": Chilimbi2014(),
+    "melchior2016": Melchior2016(),
 }

@@ -56,6 +56,7 @@ class Comparison:
         unit: of all figures, such as "%" or "s".
         entries: in the order of the rows.
         digits: after the point.
+        source: what their figures are called, since some are not from the paper itself.
     """
 
     name: str
@@ -63,11 +64,12 @@ class Comparison:
     unit: str
     entries: tuple[Entry, ...]
     digits: int = 2
+    source: str = "paper"
 
     def cells(self) -> tuple[list[str], list[list[str]]]:
         """Heads and rows, as text."""
         noted = any(entry.note for entry in self.entries)
-        heads = ["", "series", f"paper, {self.unit}", f"ours, {self.unit}", "deviation", "runs", "difference"]
+        heads = ["", "series", f"{self.source}, {self.unit}", f"ours, {self.unit}", "deviation", "runs", "difference"]
         rows = [self._row(entry, noted=noted) for entry in self.entries]
         return [*heads, "how"] if noted else heads, rows
 
@@ -86,7 +88,8 @@ class Comparison:
             }
             for one in self.entries
         ]
-        return {"name": self.name, "title": self.title, "unit": self.unit, "entries": entries}
+        source = {} if self.source == Comparison.source else {"source": self.source}
+        return {"name": self.name, "title": self.title, "unit": self.unit, "entries": entries, **source}
 
     def _row(self, one: Entry, *, noted: bool) -> list[str]:
         def shown(value: float | None, sign: str = "") -> str:
@@ -150,7 +153,9 @@ def answer(found: Findings) -> list[str]:
     for table in found.tables:
         if gaps := [abs(one.difference) for one in table.entries if one.difference is not None]:
             gap = f"{max(gaps):.{table.digits}f} {'points' if table.unit == '%' else table.unit}".rstrip()
-            lines.append(f"{table.name}: ours differ from the paper by up to {gap} ({counted(len(gaps), 'figure')}).")
+            lines.append(
+                f"{table.name}: ours differ from the {table.source} by up to {gap} ({counted(len(gaps), 'figure')})."
+            )
     return lines or ["The paper prints no figures for these runs: the tables show ours."]
 
 

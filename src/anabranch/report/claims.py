@@ -33,6 +33,12 @@ def near_in_points(rows: Sequence[Json]) -> Judgement:
     return _each(rows, f"Within {POINTS} points of the paper's figure", lambda ours, paper: abs(ours - paper) - POINTS)
 
 
+def near_in_nats(label: str, nats: float, rows: Sequence[Json]) -> Judgement:
+    """The log-likelihood in the row with this `label` is about that of the reference."""
+    own = [row for row in rows if row["label"] == label]
+    return _each(own, f"Within {nats:g} nats of the reference", lambda ours, theirs: abs(ours - theirs) - nats)
+
+
 def at_most(rows: Sequence[Json]) -> Judgement:
     """No figure is above the paper's."""
     return _each(rows, "At most the paper's figure", lambda ours, paper: ours - paper)
@@ -114,6 +120,16 @@ CLAIMS: dict[str, tuple[Claim, ...]] = {
             partial(ordered, "asynchronous", "in step"),
         ),
     ),
+    "Melchior, Fischer & Wiskott 2016": tuple(
+        Claim(
+            f"The {machine} machine's likelihood of {images}, as in PyDeep's example",
+            "Likelihood",
+            partial(near_in_nats, machine, nats),
+            series,
+        )
+        for series, images in (("MNIST", "MNIST"), ("inverted", "inverted MNIST"))
+        for machine, nats in (("centred", 2), ("plain", 3))
+    ),
     "Dziwulski 2016": (),  # it has no experiment
 }
 """By how a paper's title begins. Of any other paper, each table with figures of its own is a claim."""
@@ -136,8 +152,9 @@ def judged(results: Json) -> list[Finding]:
 def labelled(table: Json) -> list[Json]:
     """The entries of a table, each with its unit and a label: one without belongs to that of the row above."""
     rows: list[Json] = []
+    shared = {"unit": table["unit"], "source": table.get("source", "paper")}
     for one in table["entries"]:
-        rows.append(one | {"label": one["label"] or (rows[-1]["label"] if rows else "all"), "unit": table["unit"]})
+        rows.append(one | {"label": one["label"] or (rows[-1]["label"] if rows else "all")} | shared)
     return rows
 
 
@@ -155,5 +172,5 @@ def _each(rows: Sequence[Json], rule: str, excess: Callable[[float, float], floa
 
 def _told(row: Json) -> str:
     ours = f"place {shown(row['ours'])}" if row["unit"] == "place" else f"{shown(row['ours'])} {row['unit']}"
-    paper = "" if row["paper"] is None else f" (paper: {shown(row['paper'])})"
+    paper = "" if row["paper"] is None else f" ({row['source']}: {shown(row['paper'])})"
     return f"{row['label']}, {'target not reached' if row['ours'] is None else ours}{paper}"

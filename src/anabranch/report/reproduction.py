@@ -77,7 +77,12 @@ def lede(results: Json) -> str:
     missing = f" Not finished: {counted(len(results['missing']), 'run')} to go." if results.get("missing") else ""
     if results["left_out"]:
         return f"The paper's experiment in a shorter form: {'; '.join(results['left_out'])}.{missing}"
-    return f"The paper's experiment, run again: its own numbers beside ours.{missing}"
+    whose = "its own" if _source(results) == "paper" else _source(results)
+    return f"The paper's experiment, run again: {whose} numbers beside ours.{missing}"
+
+
+def _source(results: Json) -> str:
+    return next((table["source"] for table in results["tables"] if "source" in table), "paper")
 
 
 def tiles(results: Json) -> tuple[Tile, ...]:
@@ -86,7 +91,11 @@ def tiles(results: Json) -> tuple[Tile, ...]:
     both = sum(entry["difference"] is not None for entry in entries)
     seconds = sum(cell["seconds"] for cell in results["cells"])
     return (
-        Tile("Figures of ours", str(sum(entry["ours"] is not None for entry in entries)), f"{both} beside the paper's"),
+        Tile(
+            "Figures of ours",
+            str(sum(entry["ours"] is not None for entry in entries)),
+            f"{both} beside the {_source(results)}'s",
+        ),
         Tile("Runs", str(len(results["cells"])), f"{seconds_text(seconds)} in all"),
         Tile("Tables and figures", str(len(results["tables"]) + len(results["pictures"]))),
     )
@@ -125,8 +134,8 @@ def tables_section(results: Json) -> Section:
 
 def comparison(table: Json) -> Table:
     """One table of the paper's, with ours."""
-    unit = table["unit"]
-    heads = ("", "series", f"paper, {unit}", f"ours, {unit}", "deviation", "runs", "difference", "how")
+    unit, source = table["unit"], table.get("source", "paper")
+    heads = ("", "series", f"{source}, {unit}", f"ours, {unit}", "deviation", "runs", "difference", "how")
     rows = [
         (
             one["label"],
