@@ -99,7 +99,8 @@ def test_a_line_search_takes_part_whatever_the_rule_of_the_others(tmp_path: Path
         (["--cluster", "ethernet-1k"], "unknown cluster 'ethernet-1k': did you mean 'ethernet-1g'?"),
         (["--world", "mpi", "--cluster", "laptop"], "leave --cluster and --tasks-per-node out, or --world mpi."),
         (["--world", "mpi", "--tasks-per-node", "1"], "leave --cluster and --tasks-per-node out, or --world mpi."),
-        (["--finetune-epochs", "0", "--model", "dbn"], "no labels are learnt with --finetune-epochs 0"),
+        (["--finetune-epochs", "0", "--model", "dbn", "--target-error", "0.1"], "leave --target-error out"),
+        (["--finetune-epochs", "0", "--model", "dbn", "--pretraining", "denoising"], "leave --pretraining out"),
     ],
 )
 def test_wrong_use_is_refused_before_anything_runs(
@@ -115,4 +116,4 @@ def test_data_without_labels_have_no_error_to_compare(tmp_path: Path, capsys: Ca
 
     np.save(tmp_path / "x.npy", np.zeros((20, 4)))
     assert main(["compare", "--data", str(tmp_path / "x.npy"), "--out", str(tmp_path / "out")]) == 2
-    assert "has no labels: give data with labels." in capsys.readouterr().err
+    assert "has no classes: give data with such labels, or compare likelihoods" in capsys.readouterr().err

@@ -66,7 +66,8 @@ def test_kinds_of_data(data: Any) -> None:
         ({"workers": 1}, "give workers=2 or more"),
         ({"strategies": ["averaging --every x"]}, "'averaging --every x' has a wrong or missing value"),
         ({"timing_only": True, "world": "mpi"}, "drop world='mpi', or timing_only"),
-        ({"data": X}, "give a name, a path"),
+        ({"data": X}, "has no classes"),
+        ({"data": 3}, "give a name, a path"),
         ({"data": (X, Y[1:])}, "one label for each"),
     ],
 )

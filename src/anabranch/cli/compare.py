@@ -37,6 +37,7 @@ from anabranch.options.checks import check_before_launch
 from anabranch.options.config import GROUP_OF, Config, RunOptions, Steps
 from anabranch.options.tables import stored_config, updated
 from anabranch.records.folder import RunFolder
+from anabranch.records.measure import ERROR
 from anabranch.records.progress import Silence, make_display
 from anabranch.simulate.plan import make_stage, unpriced
 from anabranch.simulate.relative import Row, unused_network
@@ -60,10 +61,12 @@ on the same data; learning rates are tried on a part of the training examples ({
 otherwise), then every strategy, and one process alone, runs with several seeds. The answer names the first, says which
 differences are beyond the noise, and whether to distribute at all. --epochs, --model and all other options are those of
 `anabranch train`; a strategy may have some of its own. Started again with the same --out, it goes on where it was.
+A dbn that learns no labels is tuned and ranked by its log-likelihood.
 
   anabranch compare
   anabranch compare --strategies allreduce,averaging,downpour,easgd --workers 8 --data mnist --cluster ethernet-1g
   anabranch compare --strategies "averaging --every 16,averaging --every 64,bmuf" --workers 16 --tasks-per-node 4
+  anabranch compare --model dbn:64-16 --finetune-epochs 0
   anabranch compare --timing-only --workers 16 --tasks-per-node 1
   anabranch compare --world mpi --workers 2 --strategies allreduce,averaging --target-error 0.05
 """
@@ -118,7 +121,10 @@ def studied(options: CompareArguments, folder: Path, console: Console, tell: Cal
     """
     RunFolder(folder).check_no_run()
     terms, config = _terms(options, folder)
-    _check_contenders(terms, load_data(config, make_display()))
+    dataset = load_data(config, make_display())
+    if config.model.description.kind == "dbn" and not (terms.finetuning and dataset.outputs):
+        terms, _ = _terms(_by_likelihood(options), folder)
+    _check_contenders(terms, dataset)
     terms, more = _keep(terms, folder)
     _announce(terms, tell)
     _tell_unused_network(options, tell)
@@ -137,12 +143,31 @@ def studied(options: CompareArguments, folder: Path, console: Console, tell: Cal
             study = compare(terms, options.target_error, run)
     except Interrupted as error:
         if known := {cell.name: done for cell in asked if (done := finished(cell, folder / "cells"))}:
-            console.print(_for_terminal(so_far(terms.contenders, known)))
+            console.print(_for_terminal(so_far(terms.contenders, known, terms.measure)))
         tell(f"{len(known)} of {len(planned)} runs finished")
         sentence = f"stopped; finished runs are kept: go on with the same command and --out {quoted(folder)}"
         raise Interrupted(error.exit_code - 128, sentence) from error
     write(study, folder)
     return study
+
+
+def _by_likelihood(options: CompareArguments) -> CompareArguments:
+    """The options for a DBN that learns no labels.
+
+    Raises:
+        UsageError: one does not go with likelihoods.
+    """
+    for given, option in (
+        (options.target_error is not None, "--target-error"),
+        (options.training.pretraining != "contrastive", "--pretraining"),
+        (options.parallel.split != 1, "--split"),
+    ):
+        if given:
+            raise UsageError(
+                f"no labels are learnt, so the likelihoods of whole RBMs are compared: leave {option} out."
+            )
+    each = options.training.likelihood_each
+    return options.changed(finetune_epochs=0, likelihood_each=1 if each is None else each)
 
 
 def _planned(terms: Terms) -> list[float]:
@@ -267,8 +292,6 @@ def _check(options: CompareArguments) -> None:
         raise UsageError("anabranch compare has no --split auto, which is for one strategy: give a number of ranks.")
     if options.parallel.workers < 2:
         raise UsageError(f"nothing is distributed on {options.parallel.workers} worker: give --workers 2 or more.")
-    if options.model.description.kind == "dbn" and not (options.finetuning.finetune_epochs or options.timing_only):
-        raise UsageError("no labels are learnt with --finetune-epochs 0, and errors are compared: give 1 or more.")
     if world == "mpi":
         if (options.cluster, options.tasks_per_node) != (CompareArguments.cluster, CompareArguments.tasks_per_node):
             raise UsageError(
@@ -279,8 +302,11 @@ def _check(options: CompareArguments) -> None:
 
 def _check_contenders(terms: Terms, dataset: Dataset) -> None:
     """What is wrong with a strategy's own options must not come out after hours."""
-    if not dataset.classes:
-        raise UsageError(f"errors are compared, but {dataset.name} has no classes: give data with such labels.")
+    if terms.measure is ERROR and not dataset.classes:
+        raise UsageError(
+            f"errors are compared, but {dataset.name} has no classes: give data with such labels, "
+            "or compare likelihoods by --model dbn --finetune-epochs 0."
+        )
     for contender in terms.contenders:
         resolve(_config_of(contender, tuning_cell(terms, contender, terms.rate)), dataset, 1, make_display())
 

@@ -29,7 +29,7 @@ from anabranch.system.output import say
 _HINTS = get_type_hints(CompareArguments)
 _OWN = {name: hint for name, hint in _HINTS.items() if name not in GROUP_OF.values()}
 _TYPES = {name: hint for group in set(GROUP_OF.values()) for name, hint in get_type_hints(_HINTS[group]).items()} | _OWN
-_FLAG = r"(?<![\w/-])--(?P<name>[a-z][a-z-]*)(?: (?P<value>\d+(?:\.\d+)?|mpi|simulated|best|auto|time)\b)?"
+_FLAG = r"(?<![\w/-])--(?P<name>[a-z][a-z-]*)(?: (?P<value>\d+(?:\.\d+)?|mpi|simulated|best|dbn|auto|time)\b)?"
 
 
 def compare(
@@ -43,7 +43,8 @@ def compare(
     """Tune strategies with the same budget and rank them, as `anabranch compare` does.
 
     Args:
-        data: a data set's name, a path, arrays `(x, y)`, or a DataFrame. The last two are copied into the folder.
+        data: a data set's name, a path, arrays `(x, y)` or `x`, or a DataFrame. The last two are copied into the
+            folder.
         strategies: names, each perhaps with options of its own: `["allreduce", "averaging --every 16"]`.
         workers: of each strategy. One process always takes part as well.
         out: the folder; a new one in `runs` unless given. The same call with the same folder resumes.

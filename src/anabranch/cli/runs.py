@@ -11,7 +11,8 @@ from rich.cells import cell_len, set_cell_size
 
 from anabranch.errors import UsageError
 from anabranch.records.cleaning import QUIET_MINUTES, Waste, delete, waste_of
-from anabranch.records.listing import Listed, began, files_in, listed, stats
+from anabranch.records.listing import LIKELY, Listed, began, files_in, listed, stats
+from anabranch.records.measure import DOUBT
 from anabranch.wording import COLUMNS, counted, digits, seconds_text, visible
 
 WHAT = 42  # columns
@@ -59,25 +60,28 @@ def main(arguments: Sequence[str]) -> int:
 
 def _list(entries: Sequence[Listed], folder: Path) -> None:
     print(f"{'when':18}folder")
-    print(_row("data, model, strategy x workers", "error", "time", "size", "state"))
+    print(_row(("data", "model", "strategy x workers"), "error", "time", "size", "state"))
     print("-" * COLUMNS)
     sizes = [_bytes(files_in(entry.path)) for entry in entries]
     for entry, size in zip(entries, sizes, strict=True):
         when = time.strftime("%Y-%m-%d %H:%M", time.localtime(began(entry.path)))
         print(f"{when}  {_cut(str(entry.path.relative_to(folder)), COLUMNS - 18)}")
         took = "-" if entry.seconds is None else seconds_text(entry.seconds)
-        print(_row(_what(entry.what), entry.error or "-", took, _size(size), entry.state))
+        print(_row(entry.what, entry.error or "-", took, _size(size), entry.state))
+    if any(entry.error.startswith(LIKELY) for entry in entries):
+        print(f"{LIKELY}: log-likelihood in nats, higher is better; ≥ a lower bound; {DOUBT} not quotable")
     print(f"{counted(len(entries), 'run')}, {_size(sum(sizes))}")
 
 
-def _row(what: str, error: str, took: str, size: str, state: str) -> str:
-    return f"  {set_cell_size(what, WHAT)} {error:>8} {took:>8} {size:>7}  {state}"
+def _row(what: Sequence[str], error: str, took: str, size: str, state: str) -> str:
+    room = WHAT - max(0, len(error) - 8)
+    return f"  {set_cell_size(_what(what, room), room)} {error:>8} {took:>8} {size:>7}  {state}"
 
 
-def _what(parts: Sequence[str]) -> str:
+def _what(parts: Sequence[str], room: int) -> str:
     """The longest parts give way."""
-    texts = (", ".join(_cut(part, width) for part in parts) for width in range(WHAT, 0, -1))
-    return next(text for text in texts if cell_len(text) <= WHAT)
+    texts = (", ".join(_cut(part, width) for part in parts) for width in range(room, 0, -1))
+    return next(text for text in texts if cell_len(text) <= room)
 
 
 def _cut(text: str, width: int) -> str:

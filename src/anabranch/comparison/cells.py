@@ -61,7 +61,7 @@ def _times(epochs: int, length: float) -> int:
 
 def _finetuning(terms: Terms, length: float) -> tuple[str, ...]:
     """As long as the pretraining, where its length is not the one that all share."""
-    if length == 1 or terms.finetuning is None:
+    if length == 1 or not terms.finetuning:
         return ()
     return ("--finetune-epochs", str(_times(terms.finetuning, length)))
 
@@ -76,7 +76,7 @@ OWN |= {"out", "test_each_epoch"}
 """Options that a comparison sets by itself in each run."""
 
 _OF_ALL = frozenset(("finetune_epochs", "stop", "finetune_stop", "dtype", "threads", "preset", "config", "resume"))
-_OF_ALL |= {"cluster", "tasks_per_node", "target_error", "timing_only", "trace"}
+_OF_ALL |= {"cluster", "tasks_per_node", "target_error", "timing_only", "trace", "likelihood_each"}
 _GROUPS_OF_ALL = ("data", "model", "run")
 
 

@@ -46,9 +46,15 @@ def as_options(data: Any, folder: Path, begun: Path) -> Iterator[dict[str, Any]]
 def _content(data: Any) -> tuple[pd.DataFrame | dict[str, Any], dict[str, str]]:
     if isinstance(data, pd.DataFrame):
         return data, {"header": "yes"}
+    if isinstance(data, np.ndarray | torch.Tensor):
+        alone = _array(data, "x")
+        if alone.dtype.kind not in "biuf":
+            raise DataError(f"x holds values of type {alone.dtype}: give numbers, or a DataFrame.")
+        return {"x": alone}, {"labels": "none"}
     if not isinstance(data, tuple | list) or len(data) != 2:
         raise UsageError(
-            f"data of type {type(data).__name__} cannot be used: give a name, a path, (x, y) or a DataFrame."
+            f"data of type {type(data).__name__} cannot be used: give a name, a path, an array x, (x, y) or a "
+            f"DataFrame."
         )
     x, y = data[0] if isinstance(data[0], pd.DataFrame) else _array(data[0], "x"), _array(data[1], "y")
     if len(x) != len(y):

@@ -8,8 +8,7 @@ from itertools import combinations
 from anabranch.comparison.curves import LearningCurve
 from anabranch.comparison.statistics import Interval, beyond_chance, interval, paired, paired_ratio
 from anabranch.comparison.terms import ALONE, Contender
-
-CLOSE = 1.1  # a target of the errors, as a multiple of what one process ends in at worst
+from anabranch.records.measure import ERROR, Measure
 
 
 @dataclass(frozen=True)
@@ -19,6 +18,12 @@ class Result:
     contender: Contender
     rate: float
     runs: tuple[LearningCurve, ...]
+    measure: Measure = ERROR
+
+    @property
+    def in_doubt(self) -> bool:
+        """Whether a run ends in an estimate that may not be quoted."""
+        return any(run.in_doubt for run in self.runs)
 
     def times_to(self, target: float) -> tuple[float, ...] | None:
         """Seconds to the target error, if every run has reached it."""
@@ -36,7 +41,7 @@ class Result:
     def error_grain(self, errors: Sequence[float]) -> float:
         """How well the examples tell an error such as these: the standard deviation of a proportion."""
         mean, examples = math.fsum(errors) / len(errors), self.runs[0].examples
-        return math.sqrt(mean * (1 - mean) / examples) if examples else 0.0
+        return math.sqrt(mean * (1 - mean) / examples) if examples and self.measure.proportion else 0.0
 
     @property
     def cost(self) -> float:
@@ -80,15 +85,18 @@ class Place:
 
 
 def default_target(alone: Result, *, former: bool = False) -> float:
-    """An error (a fraction) that one process reaches with every seed: a tenth above its worst one's last.
+    """An error that one process reaches with every seed: the measure's slack above its worst one's last.
 
     A comparison that began before steps were suited keeps the one that it had: a tenth above their mean.
     """
-    return CLOSE * (interval(alone.errors).mean if former else max(alone.errors))
+    error = interval(alone.errors).mean if former else max(alone.errors)
+    return (1 + math.copysign(alone.measure.slack, error)) * error
 
 
 def ranking(results: Sequence[Result], target: float) -> list[Place]:
     """Places: by the time to the target error; those that do not always reach it come after, by their last error.
+
+    Under a measure that is not raced, all go by their last error.
 
     Who shares a place cannot be told apart, and is in order of what a run costs. The chance that places differ among
     equal contenders is 5 %, however many there are.
@@ -120,12 +128,15 @@ def distinct(one: Result, other: Result, target: float) -> bool:
 def _lead(one: Result, other: Result, target: float) -> Interval:
     """Of `one` before `other`: by the times to the target if both reach it, else by the last errors."""
     times, others = one.times_to(target), other.times_to(target)
-    if times is not None and others is not None:
+    if one.measure.raced and times is not None and others is not None:
         return paired_ratio(others, times, grain=math.hypot(one.grain(target), other.grain(target)))
     return _less_wrong(one, one.errors, other, other.errors)
 
 
 def _less_wrong(one: Result, errors: Sequence[float], other: Result, others: Sequence[float]) -> Interval:
+    if math.inf in (*errors, *others):  # who never diverges beats who does
+        lead = max(others) - max(errors)
+        return Interval(0.0, None, None) if math.isnan(lead) else Interval(lead, lead, lead, chance=0.0)
     return paired(others, errors, grain=math.hypot(one.error_grain(errors), other.error_grain(others)))
 
 
@@ -140,7 +151,9 @@ def verdict(places: Sequence[Place], target: float) -> str:
     first = [place for place in places if place.number == 1]
     arrived = [place for place in first if place.seconds is not None]
     alone = next(place for place in places if place.name == ALONE)
-    goal = f"{100 * target:.2f} %"
+    if not alone.result.measure.raced:
+        return _by_the_end(first, alone, target) + _doubts(places)
+    goal = alone.result.measure.text(target)
     if not arrived:
         return f"Nobody reaches {goal} with every seed: give a higher --target-error, or more --epochs."
     if len(alone.result.runs) == 1:
@@ -159,6 +172,25 @@ def verdict(places: Sequence[Place], target: float) -> str:
     if len(names) == 1:
         return f"{names[0]} reaches {goal} first, {fast}{late}."
     return f"{', '.join(names)}: all reach {goal} first, and cannot be told apart; {names[0]} is {fast}{late}."
+
+
+def _by_the_end(first: Sequence[Place], alone: Place, target: float) -> str:
+    """Who ends best; and who of the first gains most time."""
+    best, measure = min(first, key=lambda place: place.error.mean), alone.result.measure
+    bound = "at least " if any(run.estimate and run.estimate.bound for run in best.result.runs) else ""
+    said = f"{best.name} ends in the best test {measure.name}, {bound}{measure.text(best.error.mean)}"
+    if len(alone.result.runs) == 1:
+        return f"{said}, with one seed: whether that is more than chance, nobody can tell."
+    said += f"{_beside([place for place in first if place is not best])}."
+    gain, name = max((speed_up(place.result, alone.result, target) or 0.0, place.name) for place in first)
+    return (
+        f"{said} {name} reaches {measure.text(target)} {gain:.2f} times as fast as one process." if gain > 1 else said
+    )
+
+
+def _doubts(places: Sequence[Place]) -> str:
+    names = ", ".join(place.name for place in places if place.result.in_doubt)
+    return f" Do not quote this ranking: the estimates of {names} are in doubt." if names else ""
 
 
 def _undecided(first: Sequence[Place], alone: Place, goal: str) -> str:
@@ -190,6 +222,8 @@ def _in_one_place(first: Sequence[Place], faster: Sequence[Place], alone: Place,
 def answer(places: Sequence[Place], target: float, seconds: float) -> str:
     """The verdict; where it favours one process, also who is better at `seconds`, of those that have less time."""
     said = verdict(places, target)
+    if not places[0].result.measure.raced:
+        return said
     haste = in_haste([place.result for place in places], seconds)
     first = [place.name for place in places if place.number == 1]
     late = all(place.seconds is None for place in places)
@@ -204,13 +238,14 @@ def in_haste(results: Sequence[Result], seconds: float) -> str | None:
     beaten = _beaten({pair: _less_wrong(*known[pair[0]], *known[pair[1]]) for pair in combinations([best, *others], 2)})
     if (best, ALONE) not in beaten:
         return None
-    here, there = (f"{100 * means[name]:.2f} %" for name in (best, ALONE))
+    measure = results[0].measure
+    here, there = f"{measure.shown(means[best]):.2f} {measure.amount}", measure.text(means[ALONE])
     like = [name for name in known if name in others and (best, name) not in beaten]
     beside = f"; {', '.join(like)} cannot be told from it" if like else ""
-    return f"With {seconds:.3g} s and no more it is {best}: {here} wrong, where one process is at {there}{beside}."
+    return f"With {seconds:.3g} s and no more it is {best}: {here}, where one process is at {there}{beside}."
 
 
 def _key(result: Result, target: float) -> tuple[bool, float, str]:
-    times = result.times_to(target)
-    measure = interval(result.errors if times is None else [math.log(time) for time in times]).mean
-    return times is None, measure, result.contender.name
+    times = result.times_to(target) if result.measure.raced else None
+    mean = interval(result.errors if times is None else [math.log(time) for time in times]).mean
+    return times is None, mean, result.contender.name

@@ -8,6 +8,7 @@ from anabranch.comparison.ranking import Place, answer, speed_up
 from anabranch.comparison.study import Study
 from anabranch.comparison.tables import all_sheets, plain
 from anabranch.comparison.terms import ALONE
+from anabranch.records.measure import ERROR
 
 
 @dataclass(frozen=True)
@@ -22,6 +23,8 @@ class Standing:
         seconds_to_target: None unless every seed reached it.
         test_error: at the end, a fraction.
         learning_rate: the best of those tried.
+        log_likelihood: of a test example at the end, in nats, where that is compared; -∞ if a run diverged.
+        quotable: whether no estimate behind that is in doubt.
     """
 
     strategy: str
@@ -31,6 +34,8 @@ class Standing:
     seconds_to_target: float | None = None
     test_error: float | None = None
     learning_rate: float | None = None
+    log_likelihood: float | None = None
+    quotable: bool | None = None
 
 
 @dataclass(frozen=True)
@@ -61,7 +66,7 @@ def of_study(study: Study, folder: Path) -> Comparison:
 
 
 def _standing(place: Place, study: Study) -> Standing:
-    result = place.result
+    result, by_error = place.result, study.terms.measure is ERROR
     wholes = [run.whole for run in result.runs if not run.diverged]
     return Standing(
         strategy=place.name,
@@ -69,6 +74,8 @@ def _standing(place: Place, study: Study) -> Standing:
         seconds=fmean(wholes) if wholes else None,
         speed_up=speed_up(result, study.results[ALONE], study.target),
         seconds_to_target=None if place.seconds is None else place.seconds.mean,
-        test_error=place.error.mean,
+        test_error=place.error.mean if by_error else None,
+        log_likelihood=None if by_error else -place.error.mean,
+        quotable=None if by_error else not result.in_doubt,
         learning_rate=result.rate if result.contender.tuned else None,
     )

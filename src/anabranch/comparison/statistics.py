@@ -15,7 +15,7 @@ Name = TypeVar("Name", bound=Hashable)
 
 @dataclass(frozen=True)
 class Interval:
-    """A mean and the bounds of its confidence interval (Student's t, 95 %); no bounds from one value.
+    """A mean and the bounds of its confidence interval (Student's t, 95 %); no bounds from one value, or of infinity.
 
     Attributes:
         chance: how likely a mean so far from 0 is where the true one is 0.
@@ -34,6 +34,8 @@ class Interval:
     def times(self, factor: float) -> "Interval":
         """In another unit."""
         low, high = (None if value is None else factor * value for value in (self.low, self.high))
+        if factor < 0:
+            low, high = high, low
         return Interval(factor * self.mean, low, high, self.chance)
 
     @property
@@ -56,7 +58,7 @@ def interval(values: Sequence[float], grain: float = 0.0) -> Interval:
     if not values:
         raise ValueError("no values have no mean")
     mean = math.fsum(values) / len(values)
-    if len(values) == 1:
+    if len(values) == 1 or math.isinf(mean):
         return Interval(mean, None, None)
     error = max(float(np.std(values, ddof=1)), grain) / math.sqrt(len(values))
     half = float(special.stdtrit(len(values) - 1, (1 + CONFIDENCE) / 2)) * error

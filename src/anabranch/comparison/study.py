@@ -17,10 +17,11 @@ Runs = Callable[[Sequence[Cell]], Mapping[str, Outcome]]
 
 @dataclass(frozen=True)
 class Trials:
-    """What the search for a contender's learning rate has found: validation errors (fractions), and the best run."""
+    """What the search for a contender's learning rate has found: validation errors, the best run, rates in doubt."""
 
     errors: dict[float, float]
     best: LearningCurve
+    in_doubt: frozenset[float] = frozenset()
 
     @property
     def rate(self) -> float:
@@ -64,23 +65,26 @@ def compare(terms: Terms, target: float | None, run: Runs) -> Study:
     outcomes = run([cell for of_one_seed in zip(*cells.values(), strict=True) for cell in of_one_seed])
     results = {
         one.name: Result(
-            one, trials[one.name].rate, tuple(learning_curve(outcomes[cell.name]) for cell in cells[one.name])
+            one,
+            trials[one.name].rate,
+            tuple(learning_curve(outcomes[cell.name], terms.measure) for cell in cells[one.name]),
+            terms.measure,
         )
         for one in terms.contenders
     }
     alone = results[terms.contenders[0].name]
     _check_ended(alone, list(results.values()), target)
-    goal = default_target(alone, former=terms.steps == "plain") if target is None else target
+    goal = default_target(alone, former=terms.steps == "plain" and terms.measure.raced) if target is None else target
     return Study(terms, trials, results, goal, ranking(list(results.values()), goal))
 
 
 def _check_ended(alone: Result, results: Sequence[Result], target: float | None) -> None:
     lost = sum(run.diverged for run in alone.runs)
     if lost and target is None:
+        what, otherwise = ("an error", ", or a --target-error") if alone.measure.raced else ("a figure", "")
         raise AnabranchError(
             f"one process diverged with {lost} of {len(alone.runs)} seeds at its best learning rate, {alone.rate:g}, "
-            "and the target is an error that it reaches: give a lower --learning-rate and another --out, or a "
-            "--target-error."
+            f"and the target is {what} that it reaches: give a lower --learning-rate and another --out{otherwise}."
         )
     if all(run.diverged for one in results for run in one.runs):
         raise AnabranchError("every run diverged: give a lower --learning-rate and another --out.")
@@ -94,8 +98,13 @@ def _tune(terms: Terms, run: Runs) -> dict[str, Trials]:
         # Rate after rate: every contender's pace is then known early, and with it the time in all.
         outcomes = run([cells[key] for key in sorted(cells, key=lambda key: key[1])])
         for (name, rate), cell in cells.items():
-            runs[name][rate] = learning_curve(outcomes[cell.name])
-    return {name: Trials(_errors(tried), tried[best_rate(_errors(tried))]) for name, tried in runs.items()}
+            runs[name][rate] = learning_curve(outcomes[cell.name], terms.measure)
+    return {name: _trials(tried) for name, tried in runs.items()}
+
+
+def _trials(tried: Mapping[float, LearningCurve]) -> Trials:
+    errors = _errors(tried)
+    return Trials(errors, tried[best_rate(errors)], frozenset(rate for rate, run in tried.items() if run.in_doubt))
 
 
 def _wanted(terms: Terms, contender: Contender, tried: Mapping[float, LearningCurve]) -> list[float]:

@@ -5,12 +5,13 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from textwrap import wrap
 
-from anabranch.comparison.curves import learning_curve
-from anabranch.comparison.ranking import Place, speed_up
+from anabranch.comparison.curves import LearningCurve, learning_curve
+from anabranch.comparison.ranking import Place, Result, speed_up
 from anabranch.comparison.statistics import Interval, interval
-from anabranch.comparison.study import Study
+from anabranch.comparison.study import Study, Trials
 from anabranch.comparison.terms import ALONE, Contender
 from anabranch.experiments.cell import Outcome
+from anabranch.records.measure import DOUBT, Measure
 from anabranch.strategies import CATALOGUE
 from anabranch.wording import markdown_table
 
@@ -43,23 +44,27 @@ def plain(sheet: Sheet) -> str:
     return "\n".join("  ".join([name.ljust(first), *map(str.rjust, cells, widths)]).rstrip() for name, *cells in rows)
 
 
-def so_far(contenders: Sequence[Contender], outcomes: Mapping[str, Outcome]) -> Sheet:
+def so_far(contenders: Sequence[Contender], outcomes: Mapping[str, Outcome], measure: Measure) -> Sheet:
     """What the finished runs of a stopped comparison have found, by the names of their cells. It ranks nobody."""
 
-    def errors(prefix: str) -> list[float]:
-        return [100 * learning_curve(done).final for name, done in outcomes.items() if name.startswith(prefix)]
+    def runs(prefix: str) -> list[LearningCurve]:
+        return [learning_curve(done, measure) for name, done in outcomes.items() if name.startswith(prefix)]
+
+    def mean(some: list[LearningCurve]) -> str:
+        return _mean([measure.shown(run.final) for run in some], "{:.2f}") + DOUBT * any(run.in_doubt for run in some)
 
     rows = []
     for one in contenders:
-        tried, final = errors(f"{one.slug}-rate-"), errors(f"{one.slug}-seed-")
-        best = f"{min(tried):.2f}" if tried else ""
-        rows.append((one.name, str(len(tried)), best, str(len(final)), _mean(final, "{:.2f}")))
-    return Sheet("So far", ("", "rates tried", "best validation error, %", "seeds", "test error, %"), tuple(rows))
+        tried, final = sorted(runs(f"{one.slug}-rate-"), key=lambda run: run.final), runs(f"{one.slug}-seed-")
+        rows.append((one.name, str(len(tried)), mean(tried[:1]), str(len(final)), mean(final)))
+    heads = ("", "rates tried", f"best validation {measure.label}", "seeds", f"test {measure.label}")
+    return Sheet("So far", heads, tuple(rows))
 
 
 def _ranking(study: Study) -> Sheet:
-    goal, at = f"{100 * study.target:.2f} %", f"{study.equal_seconds:.3g} s"
-    heads = ("", "place", f"seconds to {goal}", "times as fast", "% wrong at the end", f"% wrong after {at}")
+    measure = study.terms.measure
+    goal, at, amount = measure.text(study.target), f"{study.equal_seconds:.3g} s", measure.amount
+    heads = ("", "place", f"seconds to {goal}", "times as fast", f"{amount} at the end", f"{amount} after {at}")
     alone = study.results[ALONE]
     rows = []
     for place in study.places:
@@ -71,11 +76,11 @@ def _ranking(study: Study) -> Sheet:
                 f"{place.number}{shared}",
                 _arrival(place, study.target),
                 "" if times is None else f"{times:.2f}",
-                _percent(place.error),
-                _percent_at(place, study.equal_seconds),
+                _figure(place.error, place.result),
+                _figure_at(place, study.equal_seconds),
             )
         )
-    return Sheet("Ranking", heads, tuple(rows))
+    return Sheet("Ranking" if measure.raced else f"Ranking by test {measure.name}", heads, tuple(rows))
 
 
 def _arrival(place: Place, target: float) -> str:
@@ -86,8 +91,10 @@ def _arrival(place: Place, target: float) -> str:
     return f"in {reached} of {len(runs)} runs"
 
 
-def _percent(value: Interval) -> str:
-    return _with_bounds(value.times(100), "{:.2f}")
+def _figure(error: Interval, result: Result) -> str:
+    if math.isinf(error.mean):
+        return "diverged"
+    return _with_bounds(error.times(result.measure.shown(1)), "{:.2f}") + DOUBT * result.in_doubt
 
 
 def _with_bounds(value: Interval, shape: str) -> str:
@@ -95,9 +102,9 @@ def _with_bounds(value: Interval, shape: str) -> str:
     return mean if value.half is None else f"{mean} ± {shape.format(value.half)}"
 
 
-def _percent_at(place: Place, seconds: float) -> str:
+def _figure_at(place: Place, seconds: float) -> str:
     errors = place.result.errors_at(seconds)
-    return "no epoch yet" if errors is None else _percent(interval(errors))
+    return "no epoch yet" if errors is None else _figure(interval(errors), place.result)
 
 
 def _costs(study: Study) -> Sheet:
@@ -133,15 +140,17 @@ def _mean(values: Sequence[float | None], shape: str) -> str:
 def _trials(study: Study) -> Sheet:
     rates = sorted({rate for trials in study.trials.values() for rate in trials.errors})
     rows = [
-        (name, *(_tried(trials.errors.get(rate), best=rate == trials.rate) for rate in rates))
+        (name, *(_tried(trials, rate, study.terms.measure) for rate in rates))
         for name, trials in study.trials.items()
         if study.results[name].contender.tuned
     ]
     heads = ("", *(f"{rate:g}" for rate in rates))
-    return Sheet("Validation error, %, by learning rate (the best: *)", heads, tuple(rows))
+    return Sheet(f"Validation {study.terms.measure.label}, by learning rate (the best: *)", heads, tuple(rows))
 
 
-def _tried(error: float | None, *, best: bool) -> str:
+def _tried(trials: Trials, rate: float, measure: Measure) -> str:
+    error = trials.errors.get(rate)
     if error is None:
         return ""
-    return "diverged" if math.isinf(error) else f"{100 * error:.2f}{'*' if best else ''}"
+    marks = DOUBT * (rate in trials.in_doubt) + "*" * (rate == trials.rate)
+    return "diverged" if math.isinf(error) else f"{measure.shown(error):.2f}{marks}"

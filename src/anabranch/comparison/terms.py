@@ -9,6 +9,7 @@ from typing import Any, Literal
 from anabranch.data import TODAY, Rules
 from anabranch.errors import UsageError
 from anabranch.options.config import Steps
+from anabranch.records.measure import Measure, measure_of
 from anabranch.strategies.catalogue import find
 
 Equal = Literal["examples", "time"]
@@ -59,7 +60,7 @@ class Terms:
         validation: part of the training examples that they are tried on.
         seeds: runs of each with its best rate.
         equal: "examples": all see as many; "time": all have as long as one process needs for `epochs`.
-        finetuning: epochs of it; None where there is none.
+        finetuning: epochs of it; None where the model is no DBN.
         cluster: its file's content, which the words in `place` only name; empty on MPI.
         rules: of the release under which the comparison began, as `--rules` has them.
         steps: how what is left open beside the rate is chosen, as `--steps` has it.
@@ -89,6 +90,11 @@ class Terms:
                 f"--validation-fraction is {self.validation}: learning rates are chosen on it, so it must be above 0 "
                 "and below 1."
             )
+
+    @property
+    def measure(self) -> Measure:
+        """What the runs are judged by."""
+        return measure_of(self.finetuning)
 
     def as_data(self) -> dict[str, object]:
         """For `comparison.json`."""

@@ -6,11 +6,14 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
+from anabranch.comparison.curves import LearningCurve
 from anabranch.comparison.ranking import answer
-from anabranch.comparison.study import Study
+from anabranch.comparison.study import Study, Trials
 from anabranch.comparison.tables import all_sheets, markdown
+from anabranch.comparison.terms import ALONE
 from anabranch.experiments.drawing import draw
 from anabranch.experiments.findings import Line, Panel, Picture, averages
+from anabranch.records.measure import DOUBT, Measure
 from anabranch.system.environment import environment
 from anabranch.system.files import write_json, write_text
 from anabranch.system.others import disturbance
@@ -50,7 +53,7 @@ def notes(study: Study) -> list[str]:
     found = [
         f"Each has the same {equal}; the same initial weights and order of the data for the same seed.",
         f"Learning rates: the best of {terms.budget} each, on {100 * terms.validation:g} % of the training examples, "
-        "held out, with one seed; the other tables' errors are the test part's.",
+        f"held out, with one seed; the other tables' {terms.measure.name}s are the test part's.",
         f"Seconds are {where}. {terms.seeds} seeds each; ± is half of the mean's 95 % interval (Student's t).",
     ]
     if disturbed := disturbance(max(run.others for result in study.results.values() for run in result.runs)):
@@ -63,42 +66,64 @@ def notes(study: Study) -> list[str]:
             "Contenders share a place (=) if paired comparisons over the seeds do not tell them apart; they are in "
             "order of what a run costs. The comparisons are at 95 % together (Holm's correction), not each."
         )
+    return found + _of_estimates(study)
+
+
+def _of_estimates(study: Study) -> list[str]:
+    """What the likelihoods are, and which may not be quoted."""
+    known = {name: [run.estimate for run in one.runs if run.estimate] for name, one in study.results.items()}
+    if not known[ALONE]:
+        return []
+    first = known[ALONE][0]
+    what = "lower bounds of the log-likelihood" if first.bound else "log-likelihoods"
+    found = [f"Figures are {what}, in nats an example: higher is better. Those before a run's end are not checked."]
+    if first.quotable:
+        found.append(f"Of one process with its first seed: {first.says}")
+    for name, estimates in known.items():
+        if doubts := [one.says for one in estimates if not one.quotable]:
+            seeds = f"{len(doubts)} of {counted(study.terms.seeds, 'seed')}"
+            found.append(f"{name} is not quotable ({DOUBT}) with {seeds}. The first: {doubts[0]}")
+    if names := ", ".join(name for name, trials in study.trials.items() if trials.in_doubt):
+        found.append(f"Trials of {names} are not quotable ({DOUBT}): another learning rate may be the best.")
     return found
 
 
 def curves(study: Study) -> Picture:
     """The error against time and against epochs, means over the seeds."""
-    by_time, by_epochs = [], []
+    by_time, by_epochs, measure = [], [], study.terms.measure
     for name, result in study.results.items():
         runs = [run for run in result.runs if run.errors]
         if not runs:
             continue
         length = min(len(run.errors) for run in runs)
-        groups = [[100 * run.errors[at] for run in runs] for at in range(length)]
+        groups = [[measure.shown(run.errors[at]) for run in runs] for at in range(length)]
         seconds = tuple(math.fsum(run.seconds[at] for run in runs) / len(runs) for at in range(length))
         means, spreads = averages(groups)
         by_time.append(Line(name, seconds, means, spreads))
-        by_epochs.append(Line(name, tuple(range(1, length + 1)), means, spreads))
+        epochs = runs[0].estimate.after_epochs[:length] if runs[0].estimate else range(1, length + 1)
+        by_epochs.append(Line(name, tuple(epochs), means, spreads))
     unit = "virtual seconds" if study.terms.world == "simulated" else "seconds"
+    label, positive = f"test {measure.label}", measure.proportion
     panels = (
-        Panel(unit, "test error, %", tuple(by_time), log_x=True, log_y=True),
-        Panel("epochs with labels", "test error, %", tuple(by_epochs), log_y=True),
+        Panel(unit, label, tuple(by_time), log_x=True, log_y=positive, from_zero=positive),
+        Panel(f"epochs {measure.phase}", label, tuple(by_epochs), log_y=positive, from_zero=positive),
     )
-    return Picture("curves", "Test error against time, and against epochs", panels)
+    return Picture("curves", f"Test {measure.name} against time, and against epochs", panels)
 
 
 def as_data(study: Study) -> dict[str, Any]:
     """Everything, as `comparison.json` holds it: two comparisons on one simulated cluster have the same bytes."""
+    measure = study.terms.measure
     return {
         "heading": heading(study),
         "verdict": answer(study.places, study.target, study.equal_seconds),
-        "target_error": study.target,
+        f"target_{measure.key}": measure.stored(study.target),
         "equal_seconds": study.equal_seconds,
         "terms": study.terms.as_data(),
         "ranking": [_place(place.number, place.result.contender.name) for place in study.places],
-        "trials": {name: _trials(trials.errors) for name, trials in study.trials.items()},
+        "trials": {name: _trials(trials, measure) for name, trials in study.trials.items()},
         "results": {
-            name: {"learning_rate": result.rate, "runs": [asdict(run) for run in result.runs]}
+            name: {"learning_rate": result.rate, "runs": [_run(run, measure) for run in result.runs]}
             for name, result in study.results.items()
         },
         "tables": [asdict(sheet) for sheet in all_sheets(study)],
@@ -110,6 +135,17 @@ def _place(number: int, name: str) -> dict[str, Any]:
     return {"place": number, "name": name}
 
 
-def _trials(errors: dict[float, float]) -> Sequence[dict[str, Any]]:
-    """JSON has no infinity: the error of a rate that diverged is null."""
-    return [{"learning_rate": rate, "error": None if math.isinf(error) else error} for rate, error in errors.items()]
+def _run(run: LearningCurve, measure: Measure) -> dict[str, Any]:
+    """With the measure's own name and sign."""
+    found = asdict(run) | {"errors": tuple(map(measure.stored, run.errors)), "final": measure.stored(run.final)}
+    found |= found.pop("estimate") or {}
+    return {f"{measure.key}s" if name == "errors" else name: value for name, value in found.items()}
+
+
+def _trials(trials: Trials, measure: Measure) -> Sequence[dict[str, Any]]:
+    """The figure of a rate that diverged is null."""
+    return [
+        {"learning_rate": rate, measure.key: measure.stored(error)}
+        | ({"quotable": False} if rate in trials.in_doubt else {})
+        for rate, error in trials.errors.items()
+    ]

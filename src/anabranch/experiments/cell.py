@@ -71,6 +71,12 @@ class Outcome:
     test_examples: int | None = None
     others: float = 0.0
 
+    @property
+    def likelihood(self) -> dict[str, Any]:
+        """Of its only run, as `summary.json` has it; empty where none was found."""
+        found = (self.rows[0] if len(self.rows) == 1 else self.summary).get("likelihood")
+        return found if found and found["log_likelihood"] is not None else {}
+
 
 def finished(cell: Cell, folder: Path) -> Outcome | None:
     """The outcome of `cell` if it was finished in `folder` before.
@@ -181,7 +187,14 @@ def _read(run: Path, seconds: float) -> Outcome:
         return Outcome(seconds, rows=_json(shares)["ranks"])
     folders = sorted(run.glob("workers-*"))
     epochs = {path.name.removeprefix("workers-"): _epochs(path / "steps.jsonl") for path in folders}
-    return Outcome(seconds, rows=_json(sweep), epochs=epochs, test_examples=_test_examples(folders))
+    rows = [row | _likelihood(run / f"workers-{row['workers']}" / "summary.json") for row in _json(sweep)]
+    return Outcome(seconds, rows=rows, epochs=epochs, test_examples=_test_examples(folders))
+
+
+def _likelihood(summary: Path) -> dict[str, Any]:
+    """Of a simulated run, whose row lacks it."""
+    found = _json(summary).get("likelihood") if summary.exists() else None
+    return {"likelihood": found} if found else {}
 
 
 def _test_examples(runs: Sequence[Path]) -> int | None:

@@ -118,4 +118,6 @@ def _figure(cell: Cell, outcome: Outcome) -> str:
     part = "validation" if "--validation-fraction" in cell.arguments else "test"
     rows = [outcome.summary, *outcome.rows]
     errors = [float(row["test_error"]) for row in rows if row.get("test_error") is not None]
+    if not errors and (found := outcome.likelihood):
+        return f": {part} log-likelihood {found['log_likelihood']:.2f}{'' if found['quotable'] else ' (in doubt)'}"
     return f": {part} error {100 * errors[-1]:.2f} %" if len(errors) == 1 else ""

@@ -10,7 +10,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Literal
 
+from anabranch.records.measure import DOUBT
+
 State = Literal["finished", "stopped", "running", "damaged"]
+LIKELY = "LL"  # before a log-likelihood
 DAMAGE = (OSError, ValueError, LookupError, TypeError, AttributeError)
 """What reading a file of another shape may raise."""
 
@@ -141,8 +144,16 @@ def _error(summary: dict[str, Any]) -> str:
         return f"{100 * summary['test_error']:.2f} %"
     r2 = (summary.get("regression") or {}).get("r2")
     if r2 is None:
-        return ""
+        return _likelihood(summary.get("likelihood") or {})
     return "R² < -9" if r2 < -9 else f"R² {r2:.{2 if r2 < 0 else 3}f}"
+
+
+def _likelihood(found: dict[str, Any]) -> str:
+    nats = found.get("log_likelihood")
+    if nats is None:
+        return ""
+    number = f"{nats:.4g}" if abs(nats) < 1000 else f"{nats:.0f}" if abs(nats) < 1e6 else f"{nats:.0e}"
+    return f"{LIKELY}{'≥' if found['bound'] else ' '}{number}{'' if found['quotable'] else DOUBT}"
 
 
 def _json(path: Path) -> Any:

@@ -4,6 +4,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from statistics import mean, stdev
 
+from anabranch.records.measure import Measure, measure_of
 from anabranch.report.charts import Axis, Series, apart, lines, named_bars
 from anabranch.report.learning import epoch_axis
 from anabranch.report.page import Chart, Page, Section, Table, Tile
@@ -11,7 +12,6 @@ from anabranch.report.records import Json, read_json
 from anabranch.report.setup import environment_table, pairs
 from anabranch.wording import counted
 
-ERROR = "test error, %"
 FASTER = "times as fast"
 
 
@@ -27,27 +27,28 @@ def comparison_page(folder: Path) -> Page:
         CheckpointError: a file is damaged.
     """
     found: Json = read_json(folder / "comparison.json")
+    measure = measure_of(found["terms"].get("finetuning"))
     environment = folder / "environment.json"
     sections = [
         Section("ranking", "Ranking", (), (*map(sheet, found["tables"]), *times_as_fast(found["tables"][0]))),
-        Section("curves", "How they learnt", (), tuple(curves(found))),
-        rates_section(found["trials"]),
+        Section("curves", "How they learnt", (), tuple(curves(found, measure))),
+        rates_section(found["trials"], measure),
         Section("notes", "What to know", tuple(found["notes"])),
         setup_section(found["terms"], read_json(environment) if environment.is_file() else None),
     ]
     verdict = found["verdict"].rstrip(".")
     filled = tuple(section for section in sections if section.text or section.parts)
     title = f"{verdict} · {folder.resolve().name}"
-    return Page("Comparison", title, verdict, f"{found['heading']}.", tiles(found), filled)
+    return Page("Comparison", title, verdict, f"{found['heading']}.", tiles(found, measure), filled)
 
 
-def tiles(found: Json) -> tuple[Tile, ...]:
+def tiles(found: Json, measure: Measure) -> tuple[Tile, ...]:
     """The key figures."""
     first = [place["name"] for place in found["ranking"] if place["place"] == found["ranking"][0]["place"]]
     runs = sum(len(result["runs"]) for result in found["results"].values())
     return (
         Tile("First place", ", ".join(first), "shared" if len(first) > 1 else ""),
-        Tile("Target", f"{100 * found['target_error']:.2f} %", ERROR.partition(",")[0]),
+        Tile("Target", measure.text(measure.sign * found[f"target_{measure.key}"]), f"test {measure.name}"),
         Tile("Contenders", str(len(found["results"]))),
         Tile("Runs that count", str(runs), f"{counted(found['terms']['seeds'], 'seed')} each"),
     )
@@ -69,43 +70,49 @@ def times_as_fast(ranking: Json) -> list[Chart]:
     ]
 
 
-def curves(found: Json) -> list[Chart]:
+def curves(found: Json, measure: Measure) -> list[Chart]:
     """The error against time and against epochs, means over the seeds."""
     virtual = found["terms"]["world"] == "simulated"
-    by_time, by_epoch = [], []
+    by_time, by_epoch, key = [], [], f"{measure.key}s"
     for name, result in found["results"].items():
-        runs = [run for run in result["runs"] if run["errors"]]
+        runs = [run for run in result["runs"] if run[key]]
         if not runs:
             continue
-        length = min(len(run["errors"]) for run in runs)
-        errors = [[100 * run["errors"][n] for run in runs] for n in range(length)]
+        length = min(len(run[key]) for run in runs)
+        errors = [[measure.scale * run[key][n] for run in runs] for n in range(length)]
         means, spread = list(map(mean, errors)), [stdev(group) if len(group) > 1 else 0.0 for group in errors]
         by_time.append(Series(name, [mean(run["seconds"][n] for run in runs) for n in range(length)], means, spread))
-        by_epoch.append(Series(name, list(range(1, length + 1)), means, spread))
+        by_epoch.append(Series(name, list(runs[0].get("after_epochs", range(1, length + 1)))[:length], means, spread))
     if not by_time:
         return []
     note = "Means over the seeds, with their standard deviation."
-    epochs = Axis("epoch with labels", ticks=epoch_axis(by_epoch).ticks)
-    error, clock = Axis(ERROR, from_zero=True), Axis("virtual seconds" if virtual else "seconds", log=True)
+    epochs = Axis(f"epoch {measure.phase}", ticks=epoch_axis(by_epoch).ticks)
+    error = Axis(f"test {measure.label}", from_zero=measure.proportion)
+    clock = Axis("virtual seconds" if virtual else "seconds", log=True)
     return [
-        lines("against-time", "Test error against time", note, by_time, clock, error),
-        lines("against-epochs", "Test error against epochs", note, by_epoch, epochs, error),
+        lines("against-time", f"Test {measure.name} against time", note, by_time, clock, error),
+        lines("against-epochs", f"Test {measure.name} against epochs", note, by_epoch, epochs, error),
     ]
 
 
-def rates_section(trials: Json) -> Section:
+def rates_section(trials: Json, measure: Measure) -> Section:
     """How the learning rates were found; empty where nobody had one to choose."""
     series = [
-        Series(name, [one["learning_rate"] for one in known], [100 * one["error"] for one in known])
+        Series(name, [one["learning_rate"] for one in known], [measure.scale * one[measure.key] for one in known])
         for name, found in trials.items()
-        if (known := sorted((o for o in found if o["error"] is not None), key=lambda o: float(o["learning_rate"])))
+        if (known := sorted((o for o in found if o[measure.key] is not None), key=lambda o: float(o["learning_rate"])))
     ]
     if not series:
         return Section("rates", "Learning rates")
     note = "On the examples that were held out from training, with one seed. A rate that diverged has no point."
     rates = sorted({float(rate) for one in series for rate in one.x})
-    axes = Axis("learning rate", log=True, ticks=apart(rates)), Axis("validation error, %", from_zero=True)
-    chart = lines("rates-tried", "Error of each learning rate that was tried", note, series, *axes)
+    axes = (
+        Axis("learning rate", log=True, ticks=apart(rates)),
+        Axis(f"validation {measure.label}", from_zero=measure.proportion),
+    )
+    chart = lines(
+        "rates-tried", f"{measure.name.capitalize()} of each learning rate that was tried", note, series, *axes
+    )
     return Section("rates", "How the learning rates were found", (), (chart,))
 
 
