@@ -533,8 +533,8 @@ def cut_in_half(path: Path) -> None:
 def test_damaged_checkpoints(
     name: str, damage: Callable[[Path], object], what: str, run: Path, capsys: Captured
 ) -> None:
-    newest = checkpoints(run)[-1]
-    damage(newest / name)
+    for newest in checkpoints(run):  # one that is sound would take its place
+        damage(newest / name)
     said = sentence(capsys, 1, "train", "--resume", str(run))
     assert said == (
         f"checkpoint {newest} is damaged ({what}): delete that folder to go on from the checkpoint before it."

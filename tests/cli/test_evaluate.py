@@ -48,9 +48,9 @@ def test_the_error_is_that_of_the_runs_summary(folder: Path, tmp_path: Path, cap
     assert lines[0] == f"dbn:16-8-6 of {folder / 'dbn'}"
     assert lines[1].endswith("tiny.npz, test part: 12 examples")
     figures = f"error {100 * found['error']:.2f} % ({found['wrong']} of 12 wrong), loss {found['loss']:.4g}"
-    assert lines[2] == figures
+    assert lines[-1] == figures
     assert lines[4].split() == ["class", "examples", "error", "0", "1", "2"]
-    assert len(lines) == 5 + CLASSES + 1
+    assert lines[6 + CLASSES].split() == ["class", "precision", "recall", "F1"]
 
 
 def test_a_run_that_kept_a_validation_part_was_measured_on_that(folder: Path, tmp_path: Path) -> None:
@@ -66,6 +66,8 @@ def test_the_same_examples_from_another_file_give_the_same_figures(folder: Path,
     assert y is not None
     other = write_data(tmp_path, "other.npz", x=x, y=y.numpy())
     here, there = evaluated(folder / "dbn", tmp_path), evaluated(folder / "dbn", tmp_path, "--data", other)
+    for mistake in (*here["mistakes"], *there["mistakes"]):
+        mistake.pop("index", None)
     assert {key: here[key] for key in here if key != "data"} == {key: there[key] for key in there if key != "data"}
 
 
@@ -242,4 +244,4 @@ def test_classes_have_their_names() -> None:
 
 def test_help_teaches(capsys: Captured) -> None:
     assert main(["evaluate", "--help"]) == 0
-    assert "anabranch evaluate runs/digits-dbn-… --part train" in capsys.readouterr().out
+    assert "anabranch evaluate RUN --mistakes 10" in capsys.readouterr().out

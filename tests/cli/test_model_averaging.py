@@ -52,6 +52,6 @@ def test_what_does_not_go_together(tmp_path: Path, capsys: Captured) -> None:
     dbn = [*base, "--model", "dbn:16-8", "--penalty", "0.1"]
     assert "--penalty 0.1 is for an mlp or a module" in sentence(capsys, 2, *dbn)
     assert "must be 0 or more, not -1" in sentence(capsys, 2, *base, "--model", "mlp", "--penalty", "-1")
-    assert "--sample 0.5 does not go with --strategy averaging" in sentence(capsys, 2, *base, "--sample", "0.5")
+    assert "--draws own does not go with --strategy averaging" in sentence(capsys, 2, *base, "--draws", "own")
     timing = ["simulate", "--data", data, *OPTIONS, "--timing-only", "--out", str(tmp_path / "timed")]
     assert "leave out --timing-only" in sentence(capsys, 2, *timing)

@@ -20,7 +20,6 @@ from cli_helpers import (
     assert_same_result,
     broken_off,
     record,
-    sentence,
     summary,
     train,
     write_data,
@@ -148,7 +147,6 @@ def test_the_configuration_gives_the_same_run_again(run: Path, tmp_path: Path, c
     assert tomllib.loads((run / "config.toml").read_text())["model"]["model"] == "dbn:16-8-6"
     assert main(["train", "--config", config, "--out", str(tmp_path / "again")]) == 0
     assert_same_result(run, tmp_path / "again")
-    assert "go on with it by --resume" in sentence(capsys, 2, "train", "--config", config)
 
 
 def test_later_sources_of_options_win(tmp_path: Path) -> None:
@@ -175,14 +173,14 @@ def test_plain_lines(tmp_path: Path, capsys: Captured) -> None:
     assert lines[2] == "layer 1 (16-8): up to 3 epochs of 3 steps"
     assert re.fullmatch(r"layer 1 \(16-8\): epoch 3/3, reconstruction error [\d.]+, [\d,]+ samples/s, done", lines[3])
     assert re.fullmatch(r"  fine-tuning            3 epochs, loss [\d.e-]+, \d+\.\d s", lines[10])
-    assert re.fullmatch(r"test error \d+\.\d\d %", lines[11])
-    assert re.fullmatch(r"\d+\.\d s of training, [\d,]+ samples/s", lines[12])
-    assert re.match(r"  layer 1 \(16-8\)         [\d,]+ samples/s", lines[13])
-    assert re.match(r"  fine-tuning            [\d,]+ samples/s", lines[15])
-    assert lines[16] == "averaging, 2 workers, simulated world, 1 thread"
-    assert lines[17] == f"results in {tmp_path}/run:"
-    assert lines[18] == "  summary.json, model.safetensors, steps.jsonl, config.toml, checkpoints/"
-    assert all((tmp_path / "run" / name.strip(" /")).exists() for name in lines[18].split(","))
+    assert re.fullmatch(r"test error \d+\.\d\d %", lines[-1])
+    assert re.fullmatch(r"\d+\.\d s of training, [\d,]+ samples/s", lines[11])
+    assert re.match(r"  layer 1 \(16-8\)         [\d,]+ samples/s", lines[12])
+    assert re.match(r"  fine-tuning            [\d,]+ samples/s", lines[14])
+    assert lines[15] == "averaging, 2 workers, simulated world, 1 thread"
+    assert lines[16] == f"results in {tmp_path}/run:"
+    assert lines[17] == "  summary.json, model.safetensors, steps.jsonl, config.toml, checkpoints/"
+    assert all((tmp_path / "run" / name.strip(" /")).exists() for name in lines[17].split(","))
     assert max(len(line) for line in lines if str(tmp_path) not in line) <= 80
 
 

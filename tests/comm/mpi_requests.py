@@ -20,6 +20,7 @@ from torch import Tensor
 from anabranch.comm import Communicator
 from anabranch.comm.mpi import MpiCommunicator
 from anabranch.comm.mpi import request as mpi_request
+from anabranch.comm.mpi.failures import Failures
 from anabranch.comm.mpi.library import MPI
 from anabranch.comm.mpi.progress import PROGRESS, ProgressEngine
 from anabranch.comm.mpi.request import landing
@@ -219,7 +220,9 @@ def check_what_is_added_lives_until_it_is_flushed(comm: Communicator) -> None:
         Fetch_and_op=lambda origin, *_: given.append(weakref.ref(origin)),
         Flush=lambda _: alive.append(given[0]() is not None),
     )
-    MpiWindow(cast(MPI.Win, lazy), torch.zeros(1, dtype=torch.int64), [1]).fetch_add(0, 0, 5)
+    MpiWindow(cast(MPI.Win, lazy), torch.zeros(1, dtype=torch.int64), [1], Failures(MPI.COMM_SELF, False)).fetch_add(
+        0, 0, 5
+    )
     assert alive == [True]
 
 

@@ -46,7 +46,7 @@ def test_mapped_and_read_data_agree(tmp_path: Path, monkeypatch: pytest.MonkeyPa
         (
             {"x": X, "y": Y + 0.5},
             "row 0 of the label array of {path} has the label 0.5: labels must be whole numbers; for a "
-            "regression, give anabranch.fit a loss.",
+            "regression, use --problem regression.",
         ),
         (
             {"x": X, "y": np.array([0, 1, np.nan, 2])},

@@ -8,6 +8,7 @@ import os
 import sys
 import tomllib
 import types
+import warnings
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -127,7 +128,8 @@ class _Running:
         torch.manual_seed(0)  # a module of one's own begins with weights from torch's own generator
         place = str(ROOT / block.page)
         code = compile("\n" * block.line + block.text, place, "exec")  # its line numbers are the page's
-        with self._reported(block, block.line, ()):
+        with self._reported(block, block.line, ()), warnings.catch_warnings():
+            warnings.filterwarnings("default", ".*(one-hot|are a regression|is left out)")  # what was done to a table
             if "\n# needs " not in block.text:  # a tool that the tests do not install
                 exec(code, self.module.__dict__)
 

@@ -14,6 +14,7 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 sys.path.insert(0, str(Path(__file__).parent.parent / "cli"))
+sys.path.insert(0, str(Path(__file__).parent.parent / "support"))  # ranks import this file, too
 
 from cli_helpers import broken_off, resume, summary, train, write_data
 from launching import find_mpirun, run_mpi

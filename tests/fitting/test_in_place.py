@@ -2,6 +2,7 @@
 
 import copy
 import json
+import sys
 import threading
 from functools import partial
 from pathlib import Path
@@ -10,9 +11,12 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from launching import find_mpirun, run_mpi
 from torch import Tensor, nn
 from torch.nn import functional as F
+
+sys.path.insert(0, str(Path(__file__).parent.parent / "support"))  # ranks import this file, too
+
+from launching import find_mpirun, run_mpi
 
 import anabranch
 from anabranch import Epoch, Rule

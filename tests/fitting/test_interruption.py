@@ -1,6 +1,7 @@
 """Ctrl-C ends `fit` with the epoch, where no folder keeps what was learnt."""
 
 import signal
+import sys
 import weakref
 from pathlib import Path
 from typing import Any
@@ -8,8 +9,11 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from launching import find_mpirun, run_mpi
 from torch import nn
+
+sys.path.insert(0, str(Path(__file__).parent.parent / "support"))  # ranks import this file, too
+
+from launching import find_mpirun, run_mpi
 
 import anabranch
 from anabranch import Epoch

@@ -2,6 +2,7 @@
 
 import copy
 import json
+import sys
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -9,10 +10,13 @@ from typing import Any
 
 import pytest
 import torch
-from launching import find_mpirun, run_mpi
 from torch import Tensor, nn
 from torch.nn import functional as F
 from torch.nn.utils import parametrizations
+
+sys.path.insert(0, str(Path(__file__).parent.parent / "support"))  # ranks import this file, too
+
+from launching import find_mpirun, run_mpi
 
 import anabranch
 from anabranch.data.sharding import epoch_batches, shard

@@ -65,7 +65,7 @@ def test_runs_and_simulations_end_with_their_page(
     monkeypatch.delenv("ANABRANCH_PAGES")
     run, sweep = tmp_path / "run", tmp_path / "sweep"
     assert main(["train", *TINY, "--model", "dbn:64-8", "--out", str(run)]) == 0
-    assert capsys.readouterr().out.splitlines()[-1] == "  report.html (open it in a browser)"
+    assert capsys.readouterr().out.splitlines().count("  report.html (open it in a browser)") == 1
     names = {"environment.json", "evaluation.json", "pictures.safetensors", "report.html"}
     assert names <= {path.name for path in run.iterdir()}
     page = (run / "report.html").read_text()

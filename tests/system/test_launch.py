@@ -132,7 +132,7 @@ def test_a_rank_that_dies_after_a_ctrl_c_leaves_nothing_to_restart(
 ) -> None:
     signals = 0
 
-    def ended(_command: object, _environment: object, report: Path) -> Ending:
+    def ended(_command: object, _environment: object, report: Path, **_: object) -> Ending:
         report.write_text("1 rank 1\nanabranch: rank 1 is lost")
         return Ending(1, "", signals)
 

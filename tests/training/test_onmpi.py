@@ -41,7 +41,9 @@ def test_without_a_failure_each_has_its_own_result() -> None:
     assert SimulatedWorld(3).run(lambda comm: agreed(comm, lambda: comm.rank)) == [0, 1, 2]
 
 
-def test_the_first_rank_decides_and_the_others_follow(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_first_rank_decides_and_the_others_follow(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("by-0").mkdir()
     part = Examples(torch.rand(90, 6), torch.arange(90) % 3)
     config = updated(Config(), {"training": {"dtype": "auto"}, "parallel": {"workers": 3, "threads": 1}}, "a test")
     monkeypatch.setattr("anabranch.training.resolve.decided", lambda asked, _: "float64" if asked == "auto" else asked)
