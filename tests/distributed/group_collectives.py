@@ -277,6 +277,14 @@ def check_what_does_not_fit_is_refused_before_it_begins() -> None:
     dist.barrier()
 
 
+def check_what_was_waited_for_has_a_finished_future() -> None:
+    from anabranch.distributed.work import CollectiveWork  # starts MPI
+
+    work = CollectiveWork("nothing", lambda: None, [])
+    work.run()
+    assert work.get_future().done()
+
+
 def check_waiting_in_vain_ends() -> None:
     rank, _ = place()
     group = dist.new_group(timeout=timedelta(seconds=0.3))

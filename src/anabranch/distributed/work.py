@@ -74,7 +74,11 @@ class CollectiveWork(Work):
 
     def get_future(self) -> Future[Any]:
         """A future of the tensors, which fails if the collective does."""
-        return self._future.then(self._outcome)
+        future = self._future
+        if self._ended.is_set():  # DDP's join reads its value right after `wait`, perhaps before `tell`
+            future = Future()
+            future.set_result(self._outputs)
+        return future.then(self._outcome)
 
     def _end(self) -> None:
         self._end_profile()
