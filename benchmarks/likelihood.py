@@ -61,7 +61,7 @@ def answers():
 def gaps(_):
     wine = load_wine().data
     tables = {
-        "digits": (load_digits().data / 16, {"epochs": 300}),
+        "digits": (load_digits().data / 16, {"units": "learnt-gaussian", "epochs": 300}),
         "wine": ((wine - wine.mean(0)) / wine.std(0), {"units": "learnt-gaussian", "epochs": 1000}),
         "yes and no": (answers(), {"epochs": 100}),
     }

@@ -22,7 +22,7 @@ class Arguments(Config):
     """Options of commands that train. Later sources win: defaults, --preset, --config, then the command line."""
 
     preset: Annotated[str | None, tyro.conf.arg(metavar="NAME")] = None
-    """Start from a paper's experiment: degrazia."""
+    """Start from a recipe: degrazia (a DBN); melchior, melchior-plain, mnist-rbm (RBMs and their likelihoods)."""
     config: Annotated[str | None, tyro.conf.arg(metavar="FILE.toml")] = None
     """Start from a file like a run's own config.toml."""
     resume: Annotated[str | None, tyro.conf.arg(metavar="DIR")] = None

@@ -21,6 +21,15 @@ _MELCHIOR: dict[str, dict[str, Any]] = {  # as PyDeep, the library of Melchior, 
 PRESETS: dict[str, dict[str, Any]] = {
     "melchior": _MELCHIOR,
     "melchior-plain": _MELCHIOR | {"training": _MELCHIOR["training"] | {"centred": False}},
+    # The machine and data of Salakhutdinov & Murray 2008, by a recipe of our own.
+    "mnist-rbm": {
+        "data": {"data": "mnist", "binarise": "sampled"},
+        "model": {"model": "dbn:784-500"},
+        "training": _PCD
+        | {"centred": True, "gibbs_steps": 5, "weight_cost": 0.00005, "likelihood_each": 20}
+        | {"epochs": 120, "learning_rate": 0.05, "schedule": "linear"},
+        "finetuning": {"finetune_epochs": 0},
+    },
     # De Filippo De Grazia, Stoianov & Zorzi 2012: 784-500-500-2000, minibatches of 125, 50 epochs a layer as in Hinton
     # & Salakhutdinov 2006, fine-tuning on one processor. The paper leaves the fine-tuning's method open,
     # but ends it by the error, where ours has a fixed length; docs/degrazia2012.md says more.
