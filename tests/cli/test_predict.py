@@ -188,3 +188,29 @@ def test_a_tracker_that_fails_does_not_end_the_run(monkeypatch, capsys):
     assert train("kind", "--track", "mlflow")["tasks"][0]["epochs"] == 8
     assert [call.kwargs["step"] for call in mlflow.log_metrics.call_args_list] == [1, 2]
     assert "mlflow gets nothing more" in capsys.readouterr().err
+
+
+def test_a_short_file_is_read_as_its_rows_were_learnt(table):
+    table["place"] = np.resize(["1.10", "1.1", "beta", "alpha", "rc", "dev", "C"], 200)
+    table["shop_id"] = table.age
+    trained = fit("mlp", table, target="price", ignore="kind", epochs=1)
+    rows = table[["place", "size", "age", "shop_id"]][:3].copy()
+    rows.iloc[2, 1:] = np.nan  # and no footer
+    for count in (1, 2, 3):
+        rows[:count].to_csv("few.csv", index=False)
+        assert trained.predict("few.csv") == pytest.approx(trained.predict(rows[:count]))
+    assert trained.predict(rows.assign(place="C#")) == pytest.approx(trained.predict(rows.assign(place="Go")))
+    with pytest.raises(DataError, match="5 columns"):
+        trained.predict([[50, "rc", None, 1, 1e5]])
+
+
+def test_columns_of_a_test_frame_are_found_by_name(table):
+    x = table[["size", "price"]]
+    data, _ = anabranch.data.as_dataset((x, table.kind), (x[["price", "size"]], table.kind))
+    assert torch.equal(data.train.features, data.test.features)
+
+
+def test_equal_rows_get_equal_answers_from_a_model_of_sampled_bits(table):
+    trained = fit("mlp", table, target="kind", binarise="sampled", epochs=1)
+    assert "[0, 1]" in trained.predictor.preparation.says
+    assert np.ptp(trained.predict_proba(table.iloc[[0] * 9]), axis=0).max() < 1e-6

@@ -70,3 +70,13 @@ def test_the_worker_of_a_pool_trains_alone(monkeypatch):
     monkeypatch.setenv("OMPI_COMM_WORLD_SIZE", "3")
     trained = eval("fit('mlp')", {"fit": in_a_group.fit, "__package__": "mpi4py.futures"})
     assert trained.summary["world"] == "single"
+
+
+def test_spread_leaves_what_is_unused_alone_and_no_views_behind():
+    module = torch.nn.ModuleList([torch.nn.Linear(2, 1), unused := torch.nn.Linear(2, 1)])
+    before = unused.weight.clone()
+    with anabranch.spread(module, optimizer := torch.optim.AdamW(module.parameters()), "allreduce"):
+        module[0](torch.ones(2)).backward()
+        optimizer.step()
+    assert torch.equal(unused.weight, before)
+    assert not any(p.storage_offset() for p in module.parameters())

@@ -70,10 +70,11 @@ Distributed neural-network training: the algorithms of the literature, simulated
   anabranch doctor       what Anabranch finds on this machine, what is wrong, and what to do about it
   anabranch calibrate    measure this machine's computing and MPI, as a cluster file
 
-  anabranch COMMAND --help     all options of a command
+  anabranch COMMAND --help     all options of a command; train -h has the usual ones
   anabranch --version
 
 Begin with:  anabranch train                                a deep belief network on small digits, in seconds
+             anabranch train --data my.csv --target price   learn a column of your table
              anabranch train --data mnist --preset degrazia     the experiment of De Filippo De Grazia et al. 2012
 """
 

@@ -60,7 +60,7 @@ def main(arguments: Sequence[str]) -> int:
 
 def _list(entries: Sequence[Listed], folder: Path) -> None:
     print(f"{'when':18}folder")
-    print(_row(("data", "model", "strategy x workers"), "error", "time", "size", "state"))
+    print(_row(("data", "model", "strategy x workers"), "result", "time", "size", "state"))
     print("-" * COLUMNS)
     sizes = [_bytes(files_in(entry.path)) for entry in entries]
     for entry, size in zip(entries, sizes, strict=True):

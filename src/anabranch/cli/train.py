@@ -54,7 +54,7 @@ Train a model and evaluate it. The options that most people need:
   --data NAME|PATH       digits, mnist, a table (.csv), or a folder of pictures
   --target COLUMN        what to predict: classes or numbers
   --ignore COLUMNS       what not to learn from, with commas between
-  --model NAME           mlp, cnn or dbn; with sizes, mlp:784-500-10
+  --model NAME           dbn, or mlp with --target; cnn; sizes: mlp:784-500-10
   --epochs N             passes over the data (20)
   --learning-rate RATE   or --lr; chosen for you unless given
   --batch-size N         likewise

@@ -119,6 +119,9 @@ def assemble(
     )
     if classes is None and not regression:
         check_number(found.classes, len(parts.train) + len(parts.test or ()), found.classes - 1, name)
+    if binarise and scale == "standard":
+        notice("binary values are made of values in [0, 1]: the scale is minmax, not standard.")
+        scale = "minmax"
     found, scaling = pool(found, scale) if pool else (found, fit(scale, found.train, found.kind))
     if binarise:
         scaling = replace(scaling, binary=binarise, says=f"{scaling.says}, made binary ({binarise})")

@@ -8,7 +8,6 @@ import torch
 from torch import Tensor, nn
 
 from anabranch.data.examples import CHUNK_ROWS, Examples
-from anabranch.data.spelling import written_otherwise
 from anabranch.notices import notice
 from anabranch.wording import listed
 
@@ -61,7 +60,8 @@ def fit_encoding(train: Examples, words: Words, names: Sequence[str], *, categor
 
 def described(encoding: Encoding) -> list[str]:
     """In sentences."""
-    words = listed([f"'{one.name}' ({len(one.categories)})" for one in encoding if one.categories])
+    counts = {one.name: f"{sum(map(bool, one.categories))}{', and gaps' * ('' in one.categories)}" for one in encoding}
+    words = listed([f"'{one.name}' ({counts[one.name]})" for one in encoding if one.categories])
     gaps = listed([f"'{one.name}' ({one.fill:.4g})" for one in encoding if one.indicator])
     said = [f"each word becomes an input of its own (one-hot) in {words}."] if words else []
     return said + ([f"gaps get the median, and an input that marks them, in {gaps}."] if gaps else [])
@@ -95,9 +95,9 @@ def _as_words(values: Tensor, words: Sequence[str] | None) -> tuple[Sequence[str
 def _numbered(words: Sequence[str], categories: Sequence[str]) -> list[int]:
     """The category of each word, or -1. A spreadsheet makes TRUE of True, and 7 of 07."""
     known = {name.lstrip("0") or "0": number for number, name in enumerate(categories) if name.isdecimal()}
+    known |= {name.casefold(): number for number, name in enumerate(categories)}
     known |= {name: number for number, name in enumerate(categories)}
-    otherwise = written_otherwise([word for word in words if word not in known], categories)
-    return [known.get(otherwise.get(word, word), -1) for word in words]
+    return [known.get(word, known.get(word.casefold(), -1)) for word in words]
 
 
 class Encoder(nn.Module):

@@ -37,7 +37,8 @@ def is_regression(y: Array | None, problem: Problem | None, what: str) -> bool:
         return False
     if not decimals:
         notice(
-            f"the {different:,} different whole numbers of {what} are a regression, unless problem is classification."
+            f"the {different:,} different whole numbers of {what} are taken for a regression: if they are classes, "
+            f"give {flag('problem')} classification."
         )
     return True
 

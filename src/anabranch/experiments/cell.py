@@ -187,14 +187,7 @@ def _read(run: Path, seconds: float) -> Outcome:
         return Outcome(seconds, rows=_json(shares)["ranks"])
     folders = sorted(run.glob("workers-*"))
     epochs = {path.name.removeprefix("workers-"): _epochs(path / "steps.jsonl") for path in folders}
-    rows = [row | _likelihood(run / f"workers-{row['workers']}" / "summary.json") for row in _json(sweep)]
-    return Outcome(seconds, rows=rows, epochs=epochs, test_examples=_test_examples(folders))
-
-
-def _likelihood(summary: Path) -> dict[str, Any]:
-    """Of a simulated run, whose row lacks it."""
-    found = _json(summary).get("likelihood") if summary.exists() else None
-    return {"likelihood": found} if found else {}
+    return Outcome(seconds, rows=_json(sweep), epochs=epochs, test_examples=_test_examples(folders))
 
 
 def _test_examples(runs: Sequence[Path]) -> int | None:

@@ -18,7 +18,7 @@ from anabranch.data.program.frames import is_frame
 from anabranch.data.progress import with_progress
 from anabranch.data.tensors import Array
 from anabranch.errors import UsageError, speaking_python, unknown_name
-from anabranch.evaluation.likelihood import scores, top_partition
+from anabranch.evaluation.likelihood import possible, scores, top_partition
 from anabranch.evaluation.partition import RUNS, STEPS, LogPartition
 from anabranch.finished.predictor import Predictor
 from anabranch.finished.trained import read_trained
@@ -71,7 +71,8 @@ class Density:
 
     def free_energy(self, rows: Any) -> Array:
         """[n]; the highest are the least likely rows. It needs no partition function."""
-        return self._rbm.free_energy(self._inputs(rows)).numpy()
+        v = self._inputs(rows)
+        return self._rbm.free_energy(v).where(possible(self._rbm.groups, v), torch.inf).numpy()
 
     def impute(self, rows: Any, *, steps: int = 500, seed: int = 0) -> Any:
         """The rows with their gaps filled in: a number by its mean given the rest, a category by the likeliest."""
@@ -118,7 +119,7 @@ class Density:
         with warnings.catch_warnings():
             if quiet:  # of gaps, which are expected
                 warnings.filterwarnings("ignore", ".*such as ''", Notice)
-            examples = self._predictor.examples(content)
+            examples = self._predictor.examples(content, drawn=True)
         return examples.take(torch.arange(len(examples)), self._rbm.weight.dtype).x
 
     def _cells(self, v: Tensor, *, gaps: bool = False) -> Array:
@@ -138,7 +139,8 @@ class Density:
         import pandas as pd
 
         frame = pd.DataFrame(cells, index)
-        for at in frame:
-            with suppress(ValueError):  # words
+        for at, column in enumerate(self._columns):
+            with suppress(ValueError):  # words, though all here may look like numbers
+                pd.to_numeric(list(column.categories))
                 frame[at] = pd.to_numeric(frame[at])
         return frame.set_axis(self._known.columns, axis=1) if self._known.columns else frame.to_numpy()

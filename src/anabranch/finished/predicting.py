@@ -39,9 +39,9 @@ def write_predictions(predictor: Predictor, data: str, file: TextIO) -> int:
             for name, chances in zip(names, found.T, strict=True) if len(names) <= MOST_CLASSES else ():
                 columns[f"probability of {name}" if name in columns else name] = "%.6f", chances.tolist()
         else:
-            kind = "unit" if isinstance(predictor.model, DBN) else "prediction"
+            kind, form = ("unit", "%.9g") if isinstance(predictor.model, DBN) else ("prediction", "%.15g")
             for number, values in enumerate(found.T, 1):
-                columns[f"{kind} {number}" if found.shape[1] > 1 else kind] = "%.9g", values.tolist()
+                columns[f"{kind} {number}" if found.shape[1] > 1 else kind] = form, values.tolist()
         if not count:
             file.write(",".join(map(cell, columns)) + "\n")
         forms, cells = zip(*columns.values(), strict=True)

@@ -131,8 +131,8 @@ class Predictor:
         with speaking_python():
             return np.concatenate([found for _, found in self.parts(rows)])
 
-    def examples(self, content: Content) -> Examples:
-        """The model's inputs for rows that were read."""
+    def examples(self, content: Content, *, drawn: bool = False) -> Examples:
+        """The model's inputs for rows that were read; unless `drawn`, probabilities stand for sampled binary ones."""
         known, width, examples = self.preparation, self._width, Examples(feature_tensor(content.x, "the rows")[0])
         if pictures := pictures_of(self.model):
             check_taken(image_of(content.x), pictures, "the new data")
@@ -145,7 +145,8 @@ class Predictor:
             largest, then = float(examples.features.float().abs().max()), max(map(abs, span))
             if largest > _FAR * then or (known.kind != "table" and 0 < largest < then / _FAR):
                 notice(f"these values reach {largest:.1g}, those of training {then:g}: give them as training got them.")
-        examples = known.scaling.apply(examples, self.config.training.kept)
+        scaling = known.scaling if drawn or known.scaling.binary != "sampled" else replace(known.scaling, binary=None)
+        examples = scaling.apply(examples, self.config.training.kept)
         if self.shape or self.config.model.description.layered:
             return replace(examples, shape=self.shape)
         return replace(examples, shape=shape_taken(self.model, examples, image_of(content.x), self._weight.dtype))

@@ -59,6 +59,11 @@ class OwnLoop(Objective):
         if self._parameters[0].data_ptr() != self._weights.data_ptr() or self._count() > self._trained:
             raise UsageError("the module was moved, converted or unfrozen after spread: finish first, and spread anew.")
 
+    def release(self) -> None:
+        """Give each parameter memory of its own again: safetensors saves no views."""
+        for p in self._parameters:
+            p.data = p.data.clone()
+
     def gradient(self, batch: Batch) -> tuple[float, Tensor]:  # noqa: ARG002
         """What the loop's backward pass has left; 0 of a parameter that it has not used."""
         parts = [torch.zeros_like(p) if p.grad is None else p.grad.to_dense() for p in self._parameters]
@@ -74,7 +79,7 @@ class OwnLoop(Objective):
         for p, part in zip(self._parameters, views(gradient, self._parameters), strict=True):
             if p.grad is not None and p.grad.is_sparse:
                 p.grad = part.to_sparse(p.grad.sparse_dim())
-            elif p.requires_grad:
+            elif p.requires_grad and (p.grad is not None or part.any()):  # what no rank has used must not decay
                 p.grad = part
         self._update(averaged=True)
 

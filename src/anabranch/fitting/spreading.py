@@ -149,6 +149,7 @@ class Spread:
                 share_tensors(self._comm, self._module.buffers())
                 if not self._loop.is_finite():
                     raise DivergedError(f"the weights became infinite or NaN: {DivergedError.remedy}.")
+                self._loop.release()
 
     def state_dict(self) -> dict[str, Tensor]:
         """A copy of this rank's weights and of what its strategy keeps; each rank saves it, with its optimizer's."""

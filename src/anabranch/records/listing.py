@@ -76,7 +76,7 @@ def read_run(path: Path) -> Listed:
         if running or not (path / "summary.json").exists():
             return Listed(path, "running" if running else "stopped", what)
         summary = _json(path / "summary.json")
-        return Listed(path, "finished", what, _error(summary), float(summary["seconds"]))
+        return Listed(path, "finished", what, result_text(summary), float(summary["seconds"]))
     except DAMAGE:
         return Listed(path, "running" if running else "damaged", what)
 
@@ -139,7 +139,8 @@ def _what(config: dict[str, Any], workers: int) -> tuple[str, ...]:
     return Path(data).name, model, f"{config['parallel']['strategy']} x{workers}"
 
 
-def _error(summary: dict[str, Any]) -> str:
+def result_text(summary: dict[str, Any]) -> str:
+    """For a narrow column: the error, or R², or the likelihood."""
     if summary["test_error"] is not None:
         return f"{100 * summary['test_error']:.2f} %"
     r2 = (summary.get("regression") or {}).get("r2")

@@ -63,6 +63,7 @@ def learning_row(summary: dict[str, Any]) -> Row:
         "epochs": [task["epochs"] for task in summary["tasks"]],
         "seconds": summary["seconds"],
         "weights_sha256": summary["weights_sha256"],
+        **{name: summary[name] for name in ("regression", "likelihood") if summary.get(name)},
         **({"remark": remarks[-1]} if remarks else {}),
     }
 

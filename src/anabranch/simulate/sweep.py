@@ -8,6 +8,7 @@ from rich.table import Table
 from rich.text import Text
 
 from anabranch.errors import UsageError, flag
+from anabranch.records.listing import result_text
 from anabranch.simulate.relative import Row, captions, held_out
 from anabranch.wording import counted, digits, seconds_text, visible
 
@@ -67,14 +68,13 @@ def answer(rows: Sequence[Row], target: float | None = None) -> list[str]:
 def learning_table(rows: Sequence[Row]) -> Table:
     """What the runs have learnt, for a terminal."""
     result = Table(title="error against workers")
-    error = f"{held_out(rows)} error"
+    error = f"{held_out(rows)} {'result' if any(row['test_error'] is None for row in rows) else 'error'}"
     for name in ("workers", error, "loss of each layer", "epochs", "seconds of this machine"):
         result.add_column(name, justify="right")
     for r in rows:
-        error = "" if r["test_error"] is None else f"{100 * r['test_error']:.2f} %"
         layers = "  ".join(f"{value:.3f}" for value in r["layer_errors"])
         epochs = " ".join(str(value) for value in r["epochs"])
-        result.add_row(str(r["workers"]), error, layers, epochs, f"{r['seconds']:.1f}")
+        result.add_row(str(r["workers"]), result_text(r), layers, epochs, f"{r['seconds']:.1f}")
     return result
 
 

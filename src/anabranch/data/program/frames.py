@@ -26,8 +26,16 @@ def is_table(data: object, schema: Schema) -> bool:
     x = features_of(data)
     if x is data or not is_frame(x):
         return is_frame(data)
-    plain = all(kind.kind in "iuf" for kind in x.dtypes) or all(kind.kind == "b" for kind in x.dtypes)
+    kinds = {kind.kind if isinstance(kind, np.dtype) else "O" for kind in x.dtypes}
+    plain = kinds <= set("iuf") or kinds == {"b"}
     return bool(schema.ignored or schema.weights or not plain or x.isna().any(axis=None))
+
+
+def aligned(test: Any, data: object) -> Any:
+    """A `test` pair with its columns in the order of those of `data`, if both have frames with the same."""
+    x, like = features_of(test), features_of(data)
+    alike = x is not test and is_frame(x) and is_frame(like) and x.columns.is_unique and set(x) == set(like)
+    return (x[like.columns], test[1]) if alike else test
 
 
 def frame_content(frame: Any, labels: str | None, schema: Schema) -> Content:

@@ -18,7 +18,7 @@ from anabranch.data.lazy.items import Items
 from anabranch.data.lazy.stream import Stream
 from anabranch.data.parts import Parts, from_arrays, from_content
 from anabranch.data.program.found import of_pair, of_torch
-from anabranch.data.program.frames import features_of, is_frame, is_table, table_content
+from anabranch.data.program.frames import aligned, features_of, is_frame, is_table, table_content
 from anabranch.data.program.limits import beside, check_limits
 from anabranch.data.program.loader import taken_from
 from anabranch.data.scaling import Binary, Scale
@@ -131,7 +131,7 @@ def as_dataset(
     x, y = found(data, "the training data", length=length, trained=True)
     x_test, y_test = None, None
     if test is not None:
-        x_test, y_test = found(test, "the test data", length=None, trained=False)
+        x_test, y_test = found(aligned(test, data), "the test data", length=None, trained=False)
         x, y = beside(x, y, x_test)
         x_test, y_test = beside(x_test, y_test, x)
     scale = check_limits(x, scale, own_module=own_module, tested=test is not None, regression=regression)

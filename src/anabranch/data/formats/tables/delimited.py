@@ -12,15 +12,18 @@ from typing import IO, Any
 import numpy as np
 import pandas as pd
 
+from anabranch.data.encoding import Words
 from anabranch.data.formats.content import Content, Header, Schema, TableReader
 from anabranch.data.formats.tables import roles
 from anabranch.data.formats.tables.detection import detect
 from anabranch.data.formats.tables.label_file import content
 from anabranch.data.formats.tables.layout import TableLayout, lines_of, records, trimmed
+from anabranch.data.formats.tables.numerals import is_number
 from anabranch.data.formats.tables.table import Table, shrunk
 from anabranch.data.formats.tables.text import BLOCK, LEGACY, blocks, encoding_of, reading, uncompressed
 from anabranch.data.origin import Origin
 from anabranch.data.progress import with_progress
+from anabranch.data.spelling import places
 from anabranch.data.tensors import Array
 from anabranch.errors import DataError
 from anabranch.wording import counted
@@ -71,10 +74,27 @@ def read_table(
 def read_in_parts(path: Path, labels: str | None, schema: Schema, header: Header | None = None) -> Iterator[Content]:
     """As `read_table`, some megabytes at a time, for a `schema` that leaves nothing to be decided by all rows."""
     with reading(path):
-        written = _Written(path, _encoding(path), partial(detect, header=header))
-        for table, lines in written.parts():
+        written = _Written(path, _encoding(path), partial(_expected, schema, header))
+        for table, lines in written.parts(schema):
             found = roles.content(table, labels, schema)
             yield replace(found, notes=(*written.notes, *found.notes), origin=Origin("line", lines))
+
+
+def _expected(schema: Schema, header: Header | None, text: str) -> TableLayout:
+    """As `detect`. A few rows cannot tell a header, or a row of gaps from a footer: what the run has learnt can."""
+    named = detect(text, header or "yes")
+    known = schema.columns and None not in places(schema.columns, named.names or ())
+    layout = named if known or header else detect(text)
+    return replace(layout, first_words=tuple(_categories(schema, layout).get(0, ())))
+
+
+def _categories(schema: Schema, layout: TableLayout) -> Words:
+    """Of the columns that had words in training, by their places here."""
+    found = (
+        places(schema.columns, layout.names) if layout.names else range(layout.width * (layout.width == schema.width))
+    )
+    columns = zip(found, schema.encoding or (), strict=False)
+    return {at: column.categories for at, column in columns if at is not None and column.categories}
 
 
 def _encoding(path: Path) -> str:
@@ -221,11 +241,16 @@ class _Written:
             frames = list(self._parsed({"dtype": dict.fromkeys(mixed, str)}))
         return Table(self._path, frames, layout.names, self.place, self._decimal, partial(self.place, None))
 
-    def parts(self) -> Iterator[tuple[Table, Array]]:
+    def parts(self, schema: Schema) -> Iterator[tuple[Table, Array]]:
         """As `table`, piece by piece, with the line of each row."""
         self.place(0)
         starts, check_rows = list[int](), cache(partial(self.place, None))
-        for frame in self._parsed({}, starts):
+        words = [
+            at
+            for at, known in _categories(schema, self._layout).items()
+            if not all(map(is_number, filter(None, known)))
+        ]
+        for frame in self._parsed({"dtype": dict.fromkeys(words, str)} if words else {}, starts):  # 1.10 is not 1.1
             first, lines = int(frame.index[0]) if len(frame) else 0, np.array(starts[: len(frame)])
             del starts[: len(frame)]
 

@@ -33,6 +33,7 @@ class TableLayout:
         numeric: whether the first column has numbers: then no row begins with the mark of a comment.
         notes: sentences about what was decided.
         titles: lines above the rows that are neither names nor comments.
+        first_words: known of the first column: a last line with one of them alone is a row, and no footer.
     """
 
     separator: str = ","
@@ -46,6 +47,7 @@ class TableLayout:
     numeric: bool = False
     notes: tuple[str, ...] = ()
     titles: tuple[str, ...] = ()
+    first_words: tuple[str, ...] = ()
 
     def is_comment(self, cells: Sequence[str]) -> bool:
         """Whether cells are a comment, and no row: they begin with its mark, and are too many or too few for one.
@@ -95,7 +97,8 @@ class TableLayout:
             cells = next(records([lines[at]], self.separator, self.quote), (0, []))[1]
             within = lines[at].count(self.quote) % 2  # a cell of several lines
             alone = self.width > 2 or at == 0 or not lines[at - 1].strip()  # else a row may lack its second cell
-            if within or len(trimmed(cells)) > 1 or (cells and (not alone or any_number(cells[0]) is not None)):
+            value = cells and (not alone or any_number(cells[0]) is not None or cells[0] in self.first_words)
+            if within or len(trimmed(cells)) > 1 or value:
                 break
             footer += [lines[at].strip()] if cells else []
             lines[at] = ""

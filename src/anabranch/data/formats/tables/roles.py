@@ -58,6 +58,10 @@ def content(table: Table, labels: str | None, schema: Schema | None = None) -> C
     known = schema or Schema()
     if any(place is not None for place in places(known.columns, table.names or [])):
         return _as_learnt(table, labels, known)
+    if known.width and known.encoding and len(every := list(range(table.frames[0].shape[1]))) > len(table.columns):
+        if len(every) != known.width:  # without names, an empty column may be any
+            raise DataError(f"{table.path} has {len(every)} columns: give the run's {known.width}, or name them alike.")
+        return _content(table, None, None, every, _in_order(table, every, known), known)
     if len(table.columns) == known.width:
         return _content(table, None, None, table.columns, _in_order(table, table.columns, known), known)
     if len(table.columns) == 1 and labels is None:
@@ -332,7 +336,7 @@ def _share_of_different(table: Table, at: int) -> float:
     """Of the rows; 0 for numbers with decimals, which number nothing."""
     if at in table.texts:
         return len(table.texts[at].values) / len(table)
-    values = table.values(at)
+    values = np.concatenate([frame[at].dropna().to_numpy() for frame in table.frames])
     whole = values.dtype.kind != "f" or (values == np.round(values)).all()
     return len(pd.unique(values)) / len(table) if whole else 0.0
 
