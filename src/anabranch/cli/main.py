@@ -4,6 +4,7 @@ import contextlib
 import errno
 import importlib
 import os
+import re
 import signal
 import sys
 import time
@@ -135,7 +136,7 @@ def _command(arguments: list[str]) -> int:
     # Imported when needed: neither `--help` nor `report` should wait for torch, nor `train` for what others draw with,
     # nor `doctor` for what may be broken.
     main: Callable[[list[str]], int] = importlib.import_module(f"anabranch.cli.{name}").main
-    return main(rest)
+    return main([re.sub("^--lr(?==|$)", "--learning-rate", word) for word in rest])
 
 
 def _is_unicode(word: str) -> bool:

@@ -10,8 +10,7 @@ from torch import nn
 from anabranch.comm.base import Communicator
 from anabranch.data.ranges import is_square
 from anabranch.errors import UsageError
-from anabranch.estimators.classifier import NetworkClassifier
-from anabranch.estimators.layered import LayeredEstimator
+from anabranch.estimators.layered import LayeredClassifier
 from anabranch.estimators.namesakes import learning_rate, solver, suggested
 from anabranch.estimators.network import Auto, ClassWeight
 from anabranch.estimators.notes import Notes
@@ -55,7 +54,7 @@ from anabranch.training.pretrain import pretrain
 _FOR_PICTURES = (500, 500, 2000)  # Hinton & Salakhutdinov 2006
 
 
-class DBNClassifier(NetworkClassifier, LayeredEstimator):
+class DBNClassifier(LayeredClassifier):
     """A deep belief network with a softmax layer: what `anabranch train --model dbn` trains.
 
     Restricted Boltzmann machines with binary units, or denoising autoencoders, learn one after another, each from the

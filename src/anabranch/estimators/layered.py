@@ -9,6 +9,7 @@ import torch
 from torch import Tensor, nn
 
 from anabranch.errors import UsageError
+from anabranch.estimators.classifier import NetworkClassifier
 from anabranch.estimators.namesakes import units
 from anabranch.estimators.network import NetworkEstimator
 from anabranch.estimators.rows import CHUNK, as_tensor
@@ -31,7 +32,7 @@ class LayeredEstimator(NetworkEstimator):
     dropout: float = 0.0
 
     def _unfilled(self, dtype: torch.dtype) -> nn.Module:
-        sizes = [*(len(weights) for weights in self.coefs_), self.n_outputs_]
+        sizes = [*(len(weights) for weights in self.coefs_), len(self.intercepts_[-1])]
         return mlp(sizes, activation=units(self), dropout=self.dropout, generator=torch.Generator(), dtype=dtype)
 
     def _outputs_for(self, rows: Rows) -> Tensor:
@@ -64,3 +65,7 @@ class LayeredEstimator(NetworkEstimator):
         if not all(isinstance(size, Integral) and int(size) > 0 for size in sizes):
             raise UsageError(f"hidden_layer_sizes must be whole numbers of 1 or more, not {hidden!r}.")
         return tuple(int(size) for size in (x.shape[1], *sizes))
+
+
+class LayeredClassifier(NetworkClassifier, LayeredEstimator):
+    """With a softmax layer on top."""

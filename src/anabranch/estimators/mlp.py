@@ -7,8 +7,7 @@ from typing import Any, Literal
 from torch import nn
 
 from anabranch.comm.base import Communicator
-from anabranch.estimators.classifier import NetworkClassifier
-from anabranch.estimators.layered import LayeredEstimator
+from anabranch.estimators.layered import LayeredClassifier, LayeredEstimator
 from anabranch.estimators.namesakes import check_left_alone, training_options, units
 from anabranch.estimators.network import Auto, ClassWeight
 from anabranch.estimators.notes import Notes
@@ -110,7 +109,9 @@ class Perceptron(LayeredEstimator):
         options = training_options(
             self, x, schedule=schedule, batch_size=self._batch(x.shape[0], workers), tolerance=self._tolerance()
         )
-        model = ModelDescription("mlp", (*self._sizes(x), self.n_outputs_))
+        model = ModelDescription(
+            "mlp", (*self._sizes(x), len(self.classes_) if hasattr(self, "classes_") else self.n_outputs_)
+        )
         described = ModelOptions(model=str(model), activation=units(self), outputs=self._outputs)
         return Config(model=described, parallel=self._parallel(workers), training=options)
 
@@ -127,7 +128,7 @@ class Perceptron(LayeredEstimator):
         return build_network(config.model, config.training.seed, config.training.numerics)
 
 
-class MLPClassifier(NetworkClassifier, Perceptron):
+class MLPClassifier(LayeredClassifier, Perceptron):
     """A multilayer perceptron with a softmax layer: what `anabranch train --model mlp` trains.
 
     It takes scikit-learn's parameters, whose names mean the same here, or are refused with what to use in their place.

@@ -140,8 +140,8 @@ class TrainingOptions:
     optimizer: RuleName = setting("sgd", "update rule")
     """Update rule, as torch has it (adamw: with --weight-decay). Convolutional networks have
     a rule, a rate and a schedule of their own, unless others are given."""
-    learning_rate: Annotated[float, tyro.conf.arg(aliases=["--lr"])] = setting(Usual(0.1), "update rule")
-    """Initial learning rate. By default --steps chooses it."""
+    learning_rate: float = setting(Usual(0.1), "update rule")
+    """Initial learning rate, or --lr for short. By default --steps chooses it."""
     steps: Steps = setting("auto", resumable=True)
     """How to choose the learning rate, momentum, minibatch and clipping that you do not give.
     suited: to suit the update rule, strategy, number of workers and data.
