@@ -31,6 +31,7 @@ def run(command, result="run/summary.json"):
         "--binarise sampled --persistent --temperatures 3 --centred --bias-start data --workers 3 --every 4",
         "--units learnt-gaussian --model dbn:64-8-5 --bias-start data --strategy allreduce --workers 2 --push vectors",
         "--binarise inverted --patience 2 --keep best --workers 2",
+        "--persistent --strategy sampled-averaging --workers 2",
     ],
 )
 def test_train_resume_and_evaluate_agree(options, capsys):

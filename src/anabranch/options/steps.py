@@ -156,6 +156,8 @@ class RBMStepRules(StepRules):
     def rate(self, rule: RuleName, usual: float, momentum: float) -> float:
         """As of a network; but few workers have the usual one, for there is nothing to clip."""
         found = min(usual, super().rate(rule, usual, momentum))
+        if not self.entry.ruled:
+            return found
         if self.served and self.entry.steps == "late":
             found *= min(1, _SERVED / min(self.workers, _LATE))
         if self.variance is not None:
