@@ -38,7 +38,7 @@ def is_regression(y: Array | None, problem: Problem | None, what: str) -> bool:
     if not decimals:
         notice(
             f"the {different:,} different whole numbers of {what} are taken for a regression: if they are classes, "
-            f"give {flag('problem')} classification."
+            "give the option problem as classification."
         )
     return True
 
