@@ -129,7 +129,7 @@ class _Running:
         place = str(ROOT / block.page)
         code = compile("\n" * block.line + block.text, place, "exec")  # its line numbers are the page's
         with self._reported(block, block.line, ()), warnings.catch_warnings():
-            warnings.filterwarnings("default", ".*(one-hot|are a regression|is left out)")  # what was done to a table
+            warnings.filterwarnings("default", ".*(one-hot|for a regression|is left out)")  # what was done to a table
             if "\n# needs " not in block.text:  # a tool that the tests do not install
                 exec(code, self.module.__dict__)
 
