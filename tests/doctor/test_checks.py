@@ -165,7 +165,7 @@ def test_on_a_healthy_machine_all_is_well() -> None:
             "mpirun",
             "problem",
             "Open MPI 4.1.4, /usr/bin/mpirun, but the library is Open MPI 5.0.11",
-            "MPI4PY_LIBMPI=/usr/lib",
+            "MPI4PY_LIBMPI=/usr/lib/libmpi.so",
         ),
         (replace(HEALTHY, mpi=Mpi(LIBRARY, MPICH, MPICH)), "mpirun", "problem", "MPICH 4.1.2", "Make both the same"),
         (
