@@ -161,11 +161,11 @@ def test_on_a_healthy_machine_all_is_well() -> None:
             "Mend or remove it",
         ),
         (
-            replace(HEALTHY, mpi=Mpi(LIBRARY, DEBIAN, DEBIAN)),
+            replace(HEALTHY, mpi=Mpi(LIBRARY, *[replace(DEBIAN, path="/elsewhere/bin/mpirun")] * 2)),
             "mpirun",
             "problem",
-            "Open MPI 4.1.4, /usr/bin/mpirun, but the library is Open MPI 5.0.11",
-            "MPI4PY_LIBMPI=/usr/lib/libmpi.so",
+            "Open MPI 4.1.4, /elsewhere/bin/mpirun, but the library is Open MPI 5.0.11",
+            "MPI4PY_LIBMPI=/elsewhere/lib/libmpi.so",
         ),
         (replace(HEALTHY, mpi=Mpi(LIBRARY, MPICH, MPICH)), "mpirun", "problem", "MPICH 4.1.2", "Make both the same"),
         (
