@@ -20,12 +20,11 @@ from typing import Any
 
 from anabranch.training.limit import contrastive_divergence
 from harness import environments, report
-from harness.contestant import Contestant, Entry, compete, contest, own_cores
+from harness.contestant import PRECISIONS, Contestant, Entry, compete, contest, own_cores
 from harness.data import Files, write_data
 from harness.quality import judged
 from harness.worker import Settings
 
-PRECISIONS = ("float32", "bf16-mixed")
 OWN = (("GEMM", "gemm_loop.py"), ("Anabranch", "anabranch_task.py"))
 SHORT = {"peers": ["none"], "examples": 1000, "rounds": 3, "epochs": 1}
 COLUMNS = report.RATES | {

@@ -25,6 +25,7 @@ import anabranch
 from anabranch.models.convolutional import Convolutional, network
 from anabranch.objectives import Precision
 from anabranch.training.limit import of_layers, step_seconds
+from harness.contestant import PRECISIONS
 
 NETWORK = "1x28x28-conv32@5-max2-conv64@5-max2-512-256-10"
 RATE, MOMENTUM, BATCH, EPOCHS = 0.01, 0.9, 100, 3
@@ -52,9 +53,8 @@ def main() -> int:
         partial(looped, torch.contiguous_format),
         partial(looped, torch.channels_last),
     ]
-    precisions: list[Precision] = ["float32", "bf16-mixed"]
     products = of_layers(network(described), x[0].numel())
-    for precision in precisions:
+    for precision in PRECISIONS:
         rounds = []
         for number in range(options.rounds + 1):  # the first warms up
             rates = [rate(train, options.network, precision, x, y) for train in contestants]

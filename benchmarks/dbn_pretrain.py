@@ -26,13 +26,12 @@ from typing import Any
 
 from anabranch.training.limit import back_propagation, contrastive_divergence
 from harness import report
-from harness.contestant import Contestant, Entry, compete, contest, own_cores
+from harness.contestant import PRECISIONS, Contestant, Entry, compete, contest, own_cores
 from harness.data import write_data
 from harness.training import Cores, train
 from harness.worker import Settings
 
 PARTS = ("pretraining", "finetuning")
-PRECISIONS = ("float32", "bf16-mixed")
 WHOLE = "whole network"
 SHORT = {"epochs": 1, "rounds": 1, "steps": 4, "gemm_seconds": 0.0}
 COLUMNS = {
@@ -239,7 +238,7 @@ def _options(arguments: Sequence[str] | None) -> argparse.Namespace:
     add("--parts", nargs="+", choices=PARTS, default=list(PARTS), help="default: both")
     add("--batch-size", type=int, default=125, help="examples of a step, on each worker (default: 125)")
     add("--epochs", type=int, default=2, help="of pretraining, a layer (default: 2)")
-    add("--dtype", choices=PRECISIONS, default="float32", help="of pretraining (default: float32)")
+    add("--dtype", choices=("float32", "bf16-mixed"), default="float32", help="of pretraining (default: float32)")
     add("--cores", nargs="+", default=["1x1", "1x2", "2x1"], metavar="WORKERSxTHREADS", help="default: 1x1 1x2 2x1")
     add("--rounds", type=int, default=3, help="of pretraining (default: 3)")
     add("--gemm-seconds", type=float, default=1.0, help="of timing a layer's products in a round (default: 1)")

@@ -1,7 +1,7 @@
 """How fast `anabranch.fit` trains a network on one worker, next to the loop of plain torch that does the same.
 
     python benchmarks/plain_loop.py
-    python benchmarks/plain_loop.py --sizes 784-100-10 --batch-size 20
+    python benchmarks/plain_loop.py --sizes 784-100-10 --batch-size 20 --data random
 
 Both are in one process of one thread, and take turns. What counts is the processor's time from the end of the first
 epoch to that of the last, so that neither the making of a run nor its test is in it.
@@ -11,7 +11,8 @@ import argparse
 import os
 import time
 from collections.abc import Callable
-from itertools import pairwise
+from functools import partial
+from itertools import pairwise, product
 from statistics import median
 
 os.environ |= {"OMP_NUM_THREADS": "1", "MKL_NUM_THREADS": "1"}
@@ -21,6 +22,8 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 import anabranch
+from anabranch.kernels.products import using
+from anabranch.training.limit import back_propagation, step_seconds
 
 RATE = 0.05
 Contestant = Callable[[nn.Module, Tensor, Tensor, argparse.Namespace, float], list[float]]
@@ -30,9 +33,11 @@ Contestant = Callable[[nn.Module, Tensor, Tensor, argparse.Namespace, float], li
 def main() -> int:
     """Run the benchmark; return the exit code."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--sizes", default="784-500-500-10", help="of the layers, with ReLU between them")
+    parser.add_argument("--sizes", default="784-500-500-10", help="of the layers")
+    parser.add_argument("--data", default="mnist", help="as for anabranch train, or random: without zeros")
+    parser.add_argument("--products", default="auto", help="as for anabranch train")
     parser.add_argument("--batch-size", type=int, default=100)
-    parser.add_argument("--examples", type=int, default=10_000, help="random ones")
+    parser.add_argument("--examples", type=int, default=10_000)
     parser.add_argument("--epochs", type=int, default=3, help="of a round; the first one does not count")
     parser.add_argument("--rounds", type=int, default=5)
     options = parser.parse_args()
@@ -41,26 +46,37 @@ def main() -> int:
     chance = torch.Generator().manual_seed(0)
     x = torch.rand(options.examples, sizes[0], generator=chance)
     y = torch.randint(sizes[-1], (options.examples,), generator=chance)
-    print("| momentum | fit, samples/s | plain loop, samples/s | fit / loop |\n|---|---|---|---|")
-    for momentum in (0.0, 0.5):
+    if options.data != "random":
+        batch = anabranch.load(options.data).train.take(torch.arange(options.examples))
+        x, y = batch.x, batch.y
+    print(
+        "| units | momentum | fit, samples/s | best loop, samples/s | fit / loop | of the limit |" + "\n|" + "---|" * 6
+    )
+    for units, momentum in product((nn.ReLU, nn.Sigmoid), (0.0, 0.5)):
         rounds = []
-        for number in range(options.rounds + 1):  # the first warms up
-            order = (fitted, looped) if number % 2 else (looped, fitted)
-            rates = {one: rate(one, sizes, x, y, options, momentum) for one in order}
-            rounds.append((rates[fitted], rates[looped]))
-        ours, loops = (median(rates) for rates in zip(*rounds[1:], strict=True))
-        fraction = median(ours / loop for ours, loop in rounds[1:])
-        print(f"| {momentum} | {ours:,.0f} | {loops:,.0f} | {fraction:.2f} |", flush=True)
+        for _ in range(options.rounds + 1):  # the first warms up
+            contestants = fitted, partial(looped, fused=False), partial(looped, fused=True)
+            ours, *loops = (rate(one, network(sizes, units), x, y, options, momentum) for one in contestants)
+            with using("torch"):  # any but plain: each product takes its fastest way
+                limit = options.batch_size / step_seconds(back_propagation(sizes), options.batch_size, "float32")
+            rounds.append((ours, max(loops), ours / max(loops), ours / limit))
+        ours, loop, ratio, fraction = (median(found) for found in zip(*rounds[1:], strict=True))
+        print(
+            f"| {units.__name__} | {momentum} | {ours:,.0f} | {loop:,.0f} | {ratio:.2f} | {fraction:.2f} |", flush=True
+        )
     return 0
 
 
+def network(sizes: list[int], units: type[nn.Module]) -> nn.Module:
+    torch.manual_seed(0)
+    return nn.Sequential(*[layer for pair in pairwise(sizes) for layer in (nn.Linear(*pair), units())][:-1])
+
+
 def rate(
-    train: Contestant, sizes: list[int], x: Tensor, y: Tensor, options: argparse.Namespace, momentum: float
+    train: Contestant, module: nn.Module, x: Tensor, y: Tensor, options: argparse.Namespace, momentum: float
 ) -> float:
     """Examples in a second of the processor's time."""
-    torch.manual_seed(0)
-    layers = [layer for pair in pairwise(sizes) for layer in (nn.Linear(*pair), nn.ReLU())]
-    ends = train(nn.Sequential(*layers[:-1]), x, y, options, momentum)
+    ends = train(module, x, y, options, momentum)
     return len(x) * (len(ends) - 1) / (ends[-1] - ends[0])
 
 
@@ -76,15 +92,18 @@ def fitted(module: nn.Module, x: Tensor, y: Tensor, options: argparse.Namespace,
         learning_rate=RATE,
         momentum=momentum,
         threads=1,
+        products=options.products,
         progress=False,
         on_epoch=lambda _: ends.append(time.process_time()),
     )
     return ends
 
 
-def looped(module: nn.Module, x: Tensor, y: Tensor, options: argparse.Namespace, momentum: float) -> list[float]:
+def looped(
+    module: nn.Module, x: Tensor, y: Tensor, options: argparse.Namespace, momentum: float, *, fused: bool
+) -> list[float]:
     """By the loop that everybody writes."""
-    optimizer, ends = torch.optim.SGD(module.parameters(), lr=RATE, momentum=momentum), list[float]()
+    optimizer, ends = torch.optim.SGD(module.parameters(), lr=RATE, momentum=momentum, fused=fused), list[float]()
     for _ in range(options.epochs):
         total = 0.0
         for rows in torch.randperm(len(x)).split(options.batch_size):

@@ -5,6 +5,8 @@ speed); else an RBM.
 """
 
 from collections.abc import Mapping
+from itertools import pairwise
+from math import prod
 from pathlib import Path
 
 import numpy as np
@@ -14,6 +16,8 @@ from torch import Tensor
 from anabranch.comm.base import Communicator
 from anabranch.comm.simulated import SimulatedWorld
 from anabranch.data import Examples
+from anabranch.kernels.products import using
+from anabranch.kernels.products.trial import remembered
 from anabranch.models import DBN, RBM
 from anabranch.objectives import ContrastiveDivergence, Objective, Precision, back_propagation
 from anabranch.objectives.base import pattern_dtype
@@ -38,9 +42,12 @@ def prepare(settings: Settings) -> Train:
     examples = read_examples(Path(settings.data), labels)
     dtype = torch.float32 if settings.labels else pattern_dtype(precision(settings))
     strategy = Averaging(Rule(learning_rate=settings.learning_rate, momentum=settings.momentum))
+    inputs, outputs = max(pairwise(settings.sizes), key=prod)
+    products = remembered(settings.batch_size, inputs, outputs, pattern_dtype(precision(settings)))
 
     def train(epochs: int) -> Trained:
-        objective, parameters = classifier(settings) if settings.labels else rbm(settings)
+        with using(products):
+            objective, parameters = classifier(settings) if settings.labels else rbm(settings)
 
         def program(comm: Communicator) -> None:
             shard = Shard.of(examples, comm, settings.batch_size, settings.seed, dtype)

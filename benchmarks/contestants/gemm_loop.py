@@ -2,6 +2,7 @@
 
 import torch
 
+from anabranch.kernels.products import using
 from anabranch.objectives import Precision
 from anabranch.training.limit import back_propagation, contrastive_divergence, step
 from harness.worker import Settings, Train, Trained, serve
@@ -12,7 +13,8 @@ def prepare(settings: Settings) -> Train:
     sizes, batch = settings.sizes, settings.batch_size
     products = contrastive_divergence(sizes[0], sizes[1], k=1) if len(sizes) == 2 else back_propagation(sizes)
     precision: Precision = "bf16-mixed" if settings.precision == "bf16-mixed" else "float32"
-    run, steps = step(products, batch, precision), settings.examples // batch
+    with using("torch"):  # any but plain: each product takes its fastest way
+        run, steps = step(products, batch, precision), settings.examples // batch
 
     def train(epochs: int) -> Trained:
         for _ in range(epochs * steps):

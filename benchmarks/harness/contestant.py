@@ -11,9 +11,13 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
+import torch
+
 from anabranch.system.others import LoadWatch, disturbance
 from harness.worker import Settings
 
+PRECISIONS = ("float32", "bf16-mixed") if torch.ops.mkldnn._is_mkldnn_bf16_supported() else ("float32",)
+"""Without instructions for it, bfloat16 is ten times slower."""
 ROOT = Path(__file__).parent.parent
 THREAD_VARIABLES = ("OMP_NUM_THREADS", "MKL_NUM_THREADS", "OPENBLAS_NUM_THREADS", "NUMEXPR_NUM_THREADS")
 LAST_WORDS = 300  # characters of a failed contestant's log that are reported

@@ -7,10 +7,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import torch
 
 ROOT = Path(__file__).parent.parent.parent
 SPEEDS = ("samples_per_second", "gflop_per_second", "of_float32_limit", "of_own_limit", "peak_memory_mb")
-CONTESTANTS = ["GEMM float32", "GEMM bf16-mixed", "Anabranch float32", "Anabranch bf16-mixed"]
+PRECISIONS = ["float32", "bf16-mixed"][: 1 + torch.ops.mkldnn._is_mkldnn_bf16_supported()]
+CONTESTANTS = [f"{name} {precision}" for name in ("GEMM", "Anabranch") for precision in PRECISIONS]
 
 pytestmark = pytest.mark.benchmark
 
@@ -32,14 +34,14 @@ def check_speeds(rows: list[dict[str, Any]], rounds: int) -> None:
         assert row["failure"] is None
         assert len(row["rounds"]) == rounds
         assert all(row[key] > 0 for key in SPEEDS), row
-    assert rows[0]["of_float32_limit"] == rows[0]["of_own_limit"] == rows[1]["of_own_limit"] == 1
+    assert rows[0]["of_float32_limit"] == rows[0]["of_own_limit"] == rows[len(PRECISIONS) - 1]["of_own_limit"] == 1
 
 
 def test_throughput_of_contrastive_divergence(tmp_path: Path) -> None:
     content = run("cd_throughput", tmp_path, "--data", "digits", "--hidden", "50")
     assert (content["settings"]["visible"], content["settings"]["hidden"]) == (64, 50)
     check_speeds(content["contestants"], rounds=3)
-    for row in content["contestants"][2:]:
+    for row in content["contestants"][len(PRECISIONS) :]:
         assert -64 < row["pseudo_likelihood"] < 0
         assert 0 < row["reconstruction_error"] < 64
 

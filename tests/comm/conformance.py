@@ -69,6 +69,13 @@ def check_sum_has_the_bits_of_the_rank_order(comm: Communicator) -> None:
             assert same_bits(x, sum_in_order(comm.size, length, dtype).to(dtype)), (dtype, length)
 
 
+def check_a_sum_longer_than_shared_memory(comm: Communicator) -> None:
+    if comm.size <= 4:
+        x = input_of(comm.rank, 2**19 + 1, torch.float64).clone()
+        comm.allreduce(x)
+        assert same_bits(x, sum_in_order(comm.size, len(x), torch.float64))
+
+
 def check_mean_is_the_sum_over_the_size(comm: Communicator) -> None:
     for dtype in FLOATS:
         for length in LENGTHS:

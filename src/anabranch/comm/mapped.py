@@ -22,6 +22,10 @@ _BOOT = Path("/proc/sys/kernel/random/boot_id")
 _WIDTH = 256  # bytes for a path, and for the words that describe a tensor
 
 
+class NoRoom(CommunicationError):
+    """For shared memory; all ranks raise it."""
+
+
 def machine() -> str:
     """The same for processes that can share memory: those of one running system that see the same folder."""
     boot = _BOOT.read_text().strip() if _BOOT.exists() else os.uname().nodename
@@ -36,13 +40,14 @@ def open_shared(comm: Communicator, local: Tensor) -> Iterator[Tensor]:
         CommunicationError: the ranks' `local` differ in size or dtype, or there is no room.
     """
     _agree(comm, local)
-    memory = _share(comm, local) if local.nbytes else local.clone()
+    memory = share(comm, local) if local.nbytes else local.clone()
     yield memory
     # Not reached when the body fails: closing is collective, and the others may never come.
     comm.barrier()
 
 
-def _share(comm: Communicator, local: Tensor) -> Tensor:
+def share(comm: Communicator, local: Tensor) -> Tensor:
+    """As `open_shared`, for as long as the tensor lives."""
     leads = comm.rank == 0
     words = _words(_make(local.nbytes) if leads else "")
     comm.broadcast(words, 0)
@@ -58,7 +63,7 @@ def _share(comm: Communicator, local: Tensor) -> Tensor:
             Path(path).unlink()
     if memory is None or not int(all_have):
         folders = " or ".join(map(str, _folders()))
-        raise CommunicationError(
+        raise NoRoom(
             f"no {local.nbytes:,} bytes could be had that all {comm.size} ranks share: see that {folders} has room for "
             "them, and is the same folder for all ranks of a machine."
         )

@@ -27,9 +27,10 @@ def reduce_in_order(rows: Sequence[Tensor] | Tensor, op: Op, out: Tensor) -> Non
             divide(total, len(rows))
         out.copy_(total)
     else:
-        if out is not rows[0]:
+        if len(rows) > 1:
+            _add(iter(rows[1:]), torch.add(rows[0], rows[1], out=out))
+        elif out is not rows[0]:
             out.copy_(rows[0])
-        _add(iter(rows), out)
         if op == "mean":
             divide(out, len(rows))
 

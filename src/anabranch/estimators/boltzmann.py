@@ -20,7 +20,8 @@ from anabranch.optim import Rule
 from anabranch.seeding import derive_seed
 from anabranch.strategies import EpochReport, FixedEpochs, Strategy, Task, carry_out
 from anabranch.strategies.shard import Rows
-from anabranch.training.drive import using_threads
+from anabranch.system.cores import using_threads
+from anabranch.training.device import with_products
 from anabranch.training.placed import placed
 from anabranch.types import Batch
 
@@ -76,7 +77,7 @@ class Learner:
             carry_out(self.strategy, task, comm, notes)
             return rbm.cpu(), _states(objective, rbm)[: self.chains]
 
-        return self.workers.run(program, self.numerics, self.workers.threads(start, self.batch_size))[0]
+        return self.workers.run(program, self.numerics, start, len(rows), self.batch_size)[0]
 
     def step(
         self, rbm: RBM, batch: Batch, states: Tensor, velocity: Tensor | None, seed: int
@@ -87,7 +88,8 @@ class Learner:
             DivergedError: its weights became infinite or NaN.
         """
         device = self.numerics.device
-        objective = self._objective(rbm.to(device))
+        with with_products(self.numerics, rbm, len(batch), len(batch)).in_force():
+            objective = self._objective(rbm.to(device))
         objective.start_epoch(derive_seed(derive_seed(seed, 0), 0))  # the noise of the first epoch of `fit`
         for chains in objective.state().values():
             chains.copy_(states)

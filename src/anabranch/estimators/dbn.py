@@ -96,6 +96,7 @@ class DBNClassifier(LayeredClassifier):
         validation_fraction: likewise.
         n_iter_no_change: likewise.
         device: likewise.
+        products: who multiplies matrices, as `anabranch train --products`.
         steps: likewise.
         world: likewise.
         partitioned: likewise.
@@ -144,6 +145,7 @@ class DBNClassifier(LayeredClassifier):
         validation_fraction: float = 0.1,
         n_iter_no_change: float | None = None,
         device: Device = "cpu",
+        products: str = "auto",
         steps: Steps = "auto",
         world: World | None = None,
         partitioned: bool = False,
@@ -177,6 +179,7 @@ class DBNClassifier(LayeredClassifier):
         self.validation_fraction = validation_fraction
         self.n_iter_no_change = n_iter_no_change
         self.device = device
+        self.products = products
         self.steps = steps
         self.world = world
         self.partitioned = partitioned

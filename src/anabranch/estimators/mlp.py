@@ -66,6 +66,7 @@ class Perceptron(LayeredEstimator):
         power_t: float = 0.5,
         max_fun: int = 15000,
         device: Device = "cpu",
+        products: str = "auto",
         steps: Steps = "auto",
         world: World | None = None,
         partitioned: bool = False,
@@ -99,6 +100,7 @@ class Perceptron(LayeredEstimator):
         self.power_t = power_t
         self.max_fun = max_fun
         self.device = device
+        self.products = products
         self.steps = steps
         self.world = world
         self.partitioned = partitioned
@@ -170,6 +172,7 @@ class MLPClassifier(LayeredClassifier, Perceptron):
         power_t: scikit-learn's, for a course that is not here: only its default is taken.
         max_fun: scikit-learn's, for a solver that is not here: only its default is taken.
         device: where it learns: cuda: on a GPU; auto: there, if torch sees one. What was learnt is on the CPU.
+        products: who multiplies matrices, as `anabranch train --products`.
         steps: as of `anabranch.fit`; plain of an estimator that was stored by an earlier version.
         world: auto, mpi or torch: the processes of a group train it together, as in `anabranch.fit`; each calls `fit`.
             Else this process trains alone.

@@ -88,6 +88,7 @@ class NetworkEstimator(Kept, BaseEstimator, ABC):
     partitioned: bool = False
     dtype: Arithmetic
     device: Device
+    products: str = "auto"
     verbose: int
     random_state: RandomState
     warm_start: bool
@@ -190,7 +191,7 @@ class NetworkEstimator(Kept, BaseEstimator, ABC):
         options = options.changed(seed=workers.everyones(options.training.seed)[0])
         config = settled(options, examples, offset=fmean(workers.everyones(offset)) if workers.sizes else offset)
         tell_idle(examples, config.parallel.workers, find(config.parallel.strategy))
-        config = config.changed(device=choice(self, "device", Device))
+        config = config.changed(device=choice(self, "device", Device), products=str(self.products))
         return with_device(config, print if self.verbose else lambda _: None)
 
     def _weighted(
@@ -260,7 +261,7 @@ class NetworkEstimator(Kept, BaseEstimator, ABC):
 
         with torch.device("meta"):
             outline = build_network(config.model, 0, numerics)
-        results = workers.run(program, numerics, workers.threads(outline, phase.batch))
+        results = workers.run(program, numerics, outline, len(rows), phase.batch)
         network, first = results[0]
         workers.share(network.state_dict().values())
         first.losses = workers.everyones(first.losses)[0]

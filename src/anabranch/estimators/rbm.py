@@ -43,9 +43,9 @@ from anabranch.optim import Rule
 from anabranch.options.config import BiasStart, Config, Device, TrainingOptions, World
 from anabranch.strategies import EpochReport, SampledAveraging, Strategy, strategy
 from anabranch.strategies.catalogue import Options
+from anabranch.system.cores import using_threads
 from anabranch.system.started import IN_ONE_PROCESS
 from anabranch.training.device import with_device
-from anabranch.training.drive import using_threads
 
 Algorithm = Literal["pcd", "cd"]
 INITIAL_STD = 0.01  # of weights, as in scikit-learn
@@ -79,6 +79,7 @@ class BernoulliRBM(ClassNamePrefixFeaturesOutMixin, TransformerMixin, Kept, Base
         workers: simulated workers of `fit`, all in this process: what MPI would give, bit for bit where they go in
             step.
         device: where it learns: cuda: on a GPU; auto: there, if torch sees one. What was learnt is on the CPU.
+        products: who multiplies matrices, as `anabranch train --products`.
         world: of `fit`, as of `MLPClassifier`.
         partitioned: likewise.
         centred: whether `fit` centres all units at their means, which gives a better likelihood.
@@ -102,6 +103,8 @@ class BernoulliRBM(ClassNamePrefixFeaturesOutMixin, TransformerMixin, Kept, Base
     bias_start: BiasStart = "zero"
     _velocity: Array | None = None  # of momentum, between two calls of `partial_fit`
 
+    products = "auto"  # of one that was pickled before there was a choice
+
     def __init__(
         self,
         n_components: int = 256,
@@ -120,6 +123,7 @@ class BernoulliRBM(ClassNamePrefixFeaturesOutMixin, TransformerMixin, Kept, Base
         strategy: str | Strategy = "averaging",
         workers: int = 1,
         device: Device = "cpu",
+        products: str = "auto",
         world: World | None = None,
         partitioned: bool = False,
         centred: bool = False,
@@ -141,6 +145,7 @@ class BernoulliRBM(ClassNamePrefixFeaturesOutMixin, TransformerMixin, Kept, Base
         self.strategy = strategy
         self.workers = workers
         self.device = device
+        self.products = products
         self.world = world
         self.partitioned = partitioned
         self.centred = centred
@@ -278,7 +283,8 @@ class BernoulliRBM(ClassNamePrefixFeaturesOutMixin, TransformerMixin, Kept, Base
         if isinstance(named, SampledAveraging):
             raise UsageError(f"{name} goes down a loss, and contrastive divergence has none: use another strategy.")
         arithmetic = TrainingOptions(dtype=precision(self.dtype, dtype), device=choice(self, "device", Device))
-        config = with_device(Config(training=arithmetic), print if self.verbose else lambda _: None)
+        config = Config(training=arithmetic).changed(products=str(self.products))
+        config = with_device(config, print if self.verbose else lambda _: None)
         centred, temperatures = bool(self.centred), whole(self, "temperatures", 1)
         if (temperatures > 1 and self.algorithm == "cd") or (
             (centred or temperatures > 1) and self.dtype == "bf16-mixed"

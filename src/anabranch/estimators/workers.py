@@ -27,6 +27,7 @@ from anabranch.strategies import Shard, Strategy
 from anabranch.strategies.shard import Rows
 from anabranch.system.cores import useful_threads
 from anabranch.system.started import group_ranks, in_pool, on_its_own, started_ranks, torch_ranks
+from anabranch.training.device import with_products
 from anabranch.training.drive import on_ranks
 from anabranch.training.partitions import check_partitioned, partition_sizes
 from anabranch.training.world import check_started, joins_nobody, own_cores, with_world
@@ -120,11 +121,14 @@ class Workers:
         parameters = sum(p.numel() for p in model.parameters())
         return min(useful_threads(parameters, batch, self.cores), torch.get_num_threads())
 
-    def run(self, program: Callable[[Communicator], R], numerics: Numerics, threads: int) -> list[R]:
-        """What `program` returns on each worker of this process."""
-        with numerics.in_force():
+    def run(
+        self, program: Callable[[Communicator], R], numerics: Numerics, model: nn.Module, examples: int, batch: int
+    ) -> list[R]:
+        """What `program`, which trains such a `model` on this process's `examples`, returns on each of its workers."""
+        products = self.everyones(with_products(numerics, model, self.examples(examples), batch).products)[0]
+        with replace(numerics, products=products).in_force():
             where = reaching(self.comm, numerics.device) if self.comm else SimulatedWorld(self.count)
-            return on_ranks(program, where, threads, Silence())
+            return on_ranks(program, where, self.threads(model, batch), Silence())
 
 
 @contextmanager

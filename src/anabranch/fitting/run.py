@@ -68,6 +68,7 @@ def fit(
     binarise: Binary | None = None,
     seed: int = 0,
     dtype: Arithmetic = "float32",
+    products: str = "auto",
     device: Device = "cpu",
     threads: int | None = None,
     split: int = 1,
@@ -160,6 +161,7 @@ def fit(
         binarise: how scaled values are made 0 or 1, as `--binarise`.
         seed: of everything but the module's initial weights: split, order of the data, noise.
         dtype: of the arithmetic, whatever the module's is.
+        products: who multiplies matrices, as `--products`; "plain" gives the bits of a plain loop.
         device: cuda: on a GPU, one for each process; auto: there, if torch sees one. The module is moved there while it
             trains, and is back where it was in the end.
         threads: of each process.

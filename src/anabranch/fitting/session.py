@@ -31,6 +31,7 @@ from anabranch.records.folder import RunFolder
 from anabranch.records.progress import Display, Silence, make_display
 from anabranch.simulate.plan import make_stage, unpriced
 from anabranch.simulate.stage import Stage
+from anabranch.system.cores import using_threads
 from anabranch.system.started import (
     group_ranks,
     may_be_restarted,
@@ -39,7 +40,7 @@ from anabranch.system.started import (
     torch_ranks,
 )
 from anabranch.training.device import with_device
-from anabranch.training.drive import drive, set_up, using_threads
+from anabranch.training.drive import drive, set_up
 from anabranch.training.run import ResolvedRun
 from anabranch.training.world import check_same_options, check_started, joins_nobody, own_cores, with_world
 from anabranch.wording import counted

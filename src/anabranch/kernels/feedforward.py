@@ -11,9 +11,9 @@ import numpy as np
 
 from anabranch.kernels.kernel import Array, compiled
 from anabranch.kernels.noise import quarter, sfc64
-from anabranch.kernels.scalar import load, sigmoid, store
+from anabranch.kernels.scalar import load, sigmoid, store, tanh
 
-_MIDDLE, _ONE = np.float32(0.5), np.float32(1)  # a Python number would turn float32 into float64
+_ZERO, _MIDDLE, _ONE = np.float32(0), np.float32(0.5), np.float32(1)  # a Python number would turn float32 into float64
 
 
 @compiled
@@ -43,6 +43,48 @@ def delta(g: Array, o: Array, keep: float, total: Array) -> None:
         for j in range(g.shape[1]):
             activity = load(o[i, j])
             g[i, j] = store(load(g[i, j]) * activity * (_ONE - keep * activity), g)
+            total[j] += load(g[i, j])
+
+
+@compiled
+def rectify(x: Array, bias: Array, noise: Array, keep: float) -> None:
+    """As `activate`, with max(0, ·) for σ."""
+    row = np.empty(quarter(x.shape[1]), np.uint64)
+    words = row.view(np.uint16)
+    threshold, scale = np.float32(65536 * keep), _ONE / keep  # where all are kept, above any word
+    for i in range(x.shape[0]):
+        if keep < 1:
+            sfc64(noise, row)
+        for j in range(x.shape[1]):
+            y = load(x[i, j]) + bias[j]
+            off = (y < 0) | (np.float32(words[j]) + _MIDDLE >= threshold)
+            x[i, j] = store(_ZERO if off else scale * y, x)
+
+
+@compiled
+def rectified_delta(g: Array, o: Array, keep: float, total: Array) -> None:
+    """As `delta`: g = g / keep where o is positive, else 0."""
+    scale = _ONE / keep
+    for i in range(g.shape[0]):
+        for j in range(g.shape[1]):
+            g[i, j] = store(load(g[i, j]) * (scale if load(o[i, j]) > 0 else _ZERO), g)
+            total[j] += load(g[i, j])
+
+
+@compiled
+def squash(x: Array, bias: Array, _noise: Array, _keep: float) -> None:
+    """As `activate`, with tanh for σ, and without dropout."""
+    for i in range(x.shape[0]):
+        for j in range(x.shape[1]):
+            x[i, j] = store(tanh(load(x[i, j]) + bias[j]), x)
+
+
+@compiled
+def squashed_delta(g: Array, o: Array, _keep: float, total: Array) -> None:
+    """As `delta`: g = g · (1 - o²)."""
+    for i in range(g.shape[0]):
+        for j in range(g.shape[1]):
+            g[i, j] = store(load(g[i, j]) * (_ONE - load(o[i, j]) * load(o[i, j])), g)
             total[j] += load(g[i, j])
 
 

@@ -10,7 +10,7 @@ import numpy as np
 from numba import types
 from numba.extending import overload, register_jitable
 
-from anabranch.kernels.scalar import load, sigmoid, store
+from anabranch.kernels.scalar import load, sigmoid, store, tanh
 
 # Sums may be taken in any order and products fused, as in any BLAS. NaN and infinity must survive: they are how a
 # diverged run is noticed.
@@ -20,8 +20,8 @@ _FASTMATH = {"reassoc", "contract", "arcp", "nsz"}
 def _forget_stale() -> None:
     """Delete compiled code older than any source here, for Numba notices only changes of a kernel's own file."""
     folder = Path(__file__).parent
-    newest = max(source.stat().st_mtime for source in folder.glob("*.py"))
-    for kept in (folder / "__pycache__").glob("*.nb[ic]"):
+    newest = max(source.stat().st_mtime for source in folder.rglob("*.py"))
+    for kept in folder.rglob("*.nb[ic]"):
         with suppress(OSError):
             if kept.stat().st_mtime < newest:
                 kept.unlink()
@@ -53,6 +53,14 @@ def machine(function: Callable[..., Any], inside: Iterable[Callable[..., Any]]) 
     return kernel
 
 
+def callback(function: Callable[..., Any], signature: Any) -> Any:
+    """`function` for C to call, compiled now, with its arithmetic exactly as written."""
+    try:
+        return numba.cfunc(signature, cache=True, error_model="numpy")(function).ctypes
+    except (RuntimeError, OSError):  # no folder for the compiled code, or no room there
+        return numba.cfunc(signature, error_model="numpy")(function).ctypes
+
+
 # Numba wants these with the bare signatures of the functions that they return.
 @overload(load, inline="always")
 def _load(x):
@@ -71,8 +79,15 @@ def _store(x, array):  # noqa: ARG001
 @overload(sigmoid, inline="always")
 def _sigmoid(x):
     if x == types.float32:
-        return lambda x: _sigmoid_float32(x)
+        return lambda x: _HALF + _HALF * _tanh_float32(_HALF * x)
     return lambda x: 1.0 / (1.0 + np.exp(-x))
+
+
+@overload(tanh, inline="always")
+def _tanh(x):
+    if x == types.float32:
+        return lambda x: _tanh_float32(x)
+    return lambda x: np.tanh(x)
 
 
 @register_jitable(inline="always")  # type: ignore[untyped-decorator,unused-ignore]
@@ -82,7 +97,7 @@ def _to_bfloat16(x: np.float32) -> np.uint16:
     return np.uint16((bits + np.uint32(0x7FFF) + ((bits >> np.uint32(16)) & np.uint32(1))) >> np.uint32(16))
 
 
-_LIMIT = np.float32(9.0)  # of x/2: tanh is 1 beyond it, to the last bit of a float32
+_LIMIT = np.float32(9.0)  # tanh is 1 beyond it, to the last bit of a float32
 # Rational approximation of tanh on [-9, 9], odd over even, as in Eigen and XLA: free of branches and of exp, so that
 # the compiler makes vector instructions of it.
 _A1, _A3, _A5, _A7, _A9, _A11, _A13 = (
@@ -104,11 +119,10 @@ _HALF = np.float32(0.5)
 
 
 @register_jitable(inline="always")  # type: ignore[untyped-decorator,unused-ignore]
-def _sigmoid_float32(x: np.float32) -> np.float32:
-    y = _HALF * x  # σ(x) = ½ + ½ tanh(x/2)
-    y = _LIMIT if y > _LIMIT else y
+def _tanh_float32(x: np.float32) -> np.float32:
+    y = _LIMIT if x > _LIMIT else x
     y = -_LIMIT if y < -_LIMIT else y
     s = y * y
     odd = y * (_A1 + s * (_A3 + s * (_A5 + s * (_A7 + s * (_A9 + s * (_A11 + s * _A13))))))
     even = _B0 + s * (_B2 + s * (_B4 + s * _B6))
-    return _HALF + _HALF * (odd / even)
+    return odd / even

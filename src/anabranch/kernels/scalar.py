@@ -16,3 +16,8 @@ def store(x: Any, array: Any) -> Any:
 def sigmoid(x: Any) -> Any:
     """1 / (1 + exp(-x)), within 2e-7 in float32, where it may leave [0, 1] by as much."""
     raise NotImplementedError("for use inside kernels only")
+
+
+def tanh(x: Any) -> Any:
+    """Likewise, within 4e-7."""
+    raise NotImplementedError("for use inside kernels only")

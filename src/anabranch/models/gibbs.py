@@ -16,6 +16,7 @@ from torch.nn import functional as F
 
 from anabranch.errors import UsageError
 from anabranch.kernels import Noise, sample_hidden
+from anabranch.kernels.products import Ways
 from anabranch.models.rbm import RBM, bernoulli
 
 
@@ -24,11 +25,13 @@ class Gibbs:
 
     Attributes:
         rbm: which.
+        ways: to multiply, if not torch's.
         base: η₀ [visible]; at first that of hidden units which are half on.
         generator: of all noise but that of binary states on the CPU.
     """
 
-    def __init__(self, rbm: RBM, seed: int = 0) -> None:
+    def __init__(self, rbm: RBM, seed: int = 0, ways: Ways | None = None) -> None:
+        self.ways = ways
         self.rbm, self.base = rbm, rbm.bias_field + rbm.weight.sum(0) / 2
         self.generator, self._noise = torch.Generator(rbm.weight.device), Noise(seed)
         self.seed(seed)
@@ -40,6 +43,9 @@ class Gibbs:
 
     def activation(self, v: Tensor) -> Tensor:
         """Of the hidden units at β = 1: b + Wv, [rows, hidden]."""
+        if self.ways:
+            self.ways.up(v, self.rbm.weight.t(), out := self.rbm.hidden_bias.repeat(len(v), 1), 1.0)
+            return out
         return F.linear(v, self.rbm.weight, self.rbm.hidden_bias)
 
     def binary(self, activation: Tensor) -> Tensor:
@@ -53,7 +59,10 @@ class Gibbs:
 
     def visible(self, h: Tensor, beta: Tensor | float | None = None) -> Tensor:
         """States drawn from p_β(v | h); at β = 1 unless given."""
-        field = self.rbm.field(h)
+        if self.ways:
+            self.ways.down(h, self.rbm.weight, field := self.rbm.bias_field.repeat(len(h), 1), 1.0)
+        else:
+            field = self.rbm.field(h)
         if beta is not None:
             field.lerp_(self.base, 1 - beta)
         return self.binary(field) if self.rbm.units == "bernoulli" else self.rbm.drawn_in(field, self.generator)

@@ -102,7 +102,7 @@ class ContrastiveDivergence(RBMObjective):
     def _reconstruction(self, space: "_Workspace") -> float:
         """The positive phase, and what its sampled states make of the patterns; the squared error of that."""
         v, h, states, reconstruction = space.v_plus, space.h_plus, space.states, space.reconstruction
-        torch.mm(v.tensor, self._layer.w_t, out=h.tensor)
+        self._layer.up(v.tensor, h.tensor)
         sample_hidden(h.array, self._b, self._hidden_noise, space.plus, states.array, self._g_b)
         if self._sampled and not len(self._chains.tensor):
             self._visible_of(states, space)
@@ -120,10 +120,10 @@ class ContrastiveDivergence(RBMObjective):
         """From the first reconstruction to the end of the chain, which is the same memory."""
         v, h, states = space.v_minus, space.h_minus, space.states
         for _ in range(self._k - 1):
-            torch.mm(v.tensor, self._layer.w_t, out=h.tensor)
+            self._layer.up(v.tensor, h.tensor)
             sample_hidden(h.array, self._b, self._hidden_noise, space.minus, states.array, self._unused)
             self._visible_of(states, space)
-        torch.mm(v.tensor, self._layer.w_t, out=h.tensor)
+        self._layer.up(v.tensor, h.tensor)
         hidden_mean(h.array, self._b, space.minus, self._g_b)
         if self._k > 1 or self._sampled:
             self._visible_bias(space)
@@ -132,13 +132,13 @@ class ContrastiveDivergence(RBMObjective):
         v, h, chains = space.v_minus, space.h_minus, self._chains
         for _ in range(self._k - 1):
             self._visible_of(chains, space)
-            torch.mm(v.tensor, self._layer.w_t, out=h.tensor)
+            self._layer.up(v.tensor, h.tensor)
             sample_hidden(h.array, self._b, self._hidden_noise, space.minus, chains.array, self._unused)
         self._visible_of(chains, space)
         if self._watched:
-            torch.mm(v.tensor, self._layer.w_t, out=h.tensor)
+            self._layer.up(v.tensor, h.tensor)
         else:  # one product for the hidden units of both phases
-            torch.mm(space.v, self._layer.w_t, out=space.h)
+            self._layer.up(space.v, space.h)
             hidden_mean(space.h_plus.array, self._b, space.plus, self._g_b)
         sample_hidden(h.array, self._b, self._hidden_noise, space.minus, chains.array, self._g_b)
         self._visible_bias(space)

@@ -62,11 +62,11 @@ class DenoisingAutoencoder(RBMObjective):
         x, corrupted, h, delta_z, delta_h = space.x, space.corrupted, space.hidden, space.delta_z, space.delta_h
         x.tensor.copy_(batch.x)
         corrupt(x.array, self._noise.state, self._keep, corrupted.array)
-        torch.mm(corrupted.tensor, layer.w_t, out=h.tensor)
+        layer.up(corrupted.tensor, h.tensor)
         activate(h.array, self._b, self._noise.state, self._one)
         self._down(h.tensor, delta_z.tensor)
         loss = visible_delta(delta_z.array, self._a, self._linear, x.array, layer.number(1 / n), self._g_a)
-        torch.mm(delta_z.tensor, layer.w_t, out=delta_h.tensor)
+        layer.up(delta_z.tensor, delta_h.tensor)
         delta(delta_h.array, h.array, self._one, self._g_b)
         return loss / n, space
 

@@ -11,6 +11,7 @@ from torch import Tensor
 
 from anabranch.errors import UsageError
 from anabranch.kernels import Memory, momentum_step, momentum_step_after
+from anabranch.kernels.products import Ways, in_force
 from anabranch.objectives.base import Precision
 from anabranch.optim import Momentum
 
@@ -42,7 +43,6 @@ class Layer:
         weights: the layer's own, in the type of `weights`.
         gradient: likewise.
         w: [out, in] as the products take it; up to date after `refresh` and after `descend`.
-        w_t: its transpose.
         number: makes kernels' scalars, for a Python float would turn their arithmetic into float64.
     """
 
@@ -50,7 +50,7 @@ class Layer:
         self.weights, self.gradient = Block(weights, shape), Block(gradient, shape)
         self._mixed = precision == "bf16-mixed"
         self.w = torch.empty_like(self.weights.weight, dtype=torch.bfloat16) if self._mixed else self.weights.weight
-        self.w_t = self.w.t()
+        self._w_t, self._ways = self.w.t(), Ways.named(in_force(), self.w.dtype)
         # The gradient as the product gives it.
         self._product = torch.empty_like(self.w) if self._mixed else self.gradient.weight
         self._product_array, self._w_array = Memory(self._product.view(-1)).array, Memory(self.w.view(-1)).array
@@ -63,9 +63,17 @@ class Layer:
             self.w.copy_(self.weights.weight)
         self.gradient.biases.fill(0)
 
+    def up(self, below: Tensor, out: Tensor) -> None:
+        """What units [rows, in] give those above [rows, out], without biases."""
+        self._ways.up(below, self._w_t, out)
+
+    def down(self, above: Tensor, out: Tensor) -> None:
+        """What units [rows, out] give those below [rows, in]."""
+        self._ways.down(above, self.w, out)
+
     def differentiate(self, above_t: Tensor, below: Tensor, scale: float = 1.0) -> None:
         """The matrix's gradient, scale · above_t [out, rows] × below [rows, in]."""
-        torch.mm(above_t, below, out=self._product)
+        self._ways.across(above_t, below, self._product)
         if self._mixed:
             self.gradient.weight.copy_(self._product)
         if scale != 1:
@@ -90,11 +98,11 @@ class Layer:
         w, v, g_biases = self.weights, self._velocity[1], self.gradient.biases
         rate, momentum, penalty = self.number(sgd.learning_rate), self.number(sgd.coefficient), self.number(cost)
         if self._mixed:
-            torch.mm(above_t, below, out=self._product)
+            self._ways.across(above_t, below, self._product)
             product, factor = self._product_array, self.number(scale)
             momentum_step(w.all, v.all, product, factor, g_biases, self._w_array, rate, momentum, penalty)
         else:
-            v.weight.addmm_(above_t, below, beta=sgd.coefficient, alpha=scale)
+            self._ways.across(above_t if scale == 1 else scale * above_t, below, v.weight, sgd.coefficient)
             momentum_step_after(w.all, v.all, v.weight.numel(), g_biases, rate, momentum, penalty)
 
 

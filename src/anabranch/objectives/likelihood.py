@@ -18,6 +18,7 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
+from anabranch.kernels.products import PLAIN, Ways, in_force
 from anabranch.models.flat import views
 from anabranch.models.gibbs import Gibbs
 from anabranch.models.rbm import RBM
@@ -42,7 +43,8 @@ class MaximumLikelihood(FlatObjective[Gibbs]):
         centred: bool = False,
         weight_cost: float = 0.0,
     ) -> None:
-        super().__init__(rbm, Gibbs(rbm))
+        ways = None if in_force() == PLAIN else Ways.named(in_force(), rbm.weight.dtype)
+        super().__init__(rbm, Gibbs(rbm, ways=ways))
         self._rbm, self._k, self._centred, self._weight_cost = rbm, k, centred, weight_cost
         self._parts = views(self._gradient, list(rbm.parameters()))
         self._chains = rbm.weight.new_zeros(temperatures, chains, rbm.hidden)
@@ -88,7 +90,10 @@ class MaximumLikelihood(FlatObjective[Gibbs]):
             v -= self._mu
             h -= self._lambda
         h *= signs[:, None]
-        torch.addmm(rbm.weight, h.t(), v, beta=self._weight_cost, out=g_weight)
+        if ways := self._noise.ways:
+            ways.across(h.t(), v, g_weight.copy_(rbm.weight), self._weight_cost)
+        else:
+            torch.addmm(rbm.weight, h.t(), v, beta=self._weight_cost, out=g_weight)
         if self._centred:
             g_visible -= rbm.variance * (self._lambda @ g_weight)
             g_hidden -= g_weight @ self._mu

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 
 import torch
 
+from anabranch.kernels.products import PLAIN, using
 from anabranch.objectives.base import Precision, pattern_dtype, weight_dtype
 
 _DEVICE = torch.device("cpu")
@@ -18,10 +19,12 @@ class Numerics:
     Attributes:
         precision: of the arithmetic.
         device: of the weights, and of all that meets them.
+        products: the ways to multiply on the CPU.
     """
 
     precision: Precision = "float32"
     device: torch.device = _DEVICE
+    products: str = PLAIN
 
     @property
     def weights(self) -> torch.dtype:
@@ -35,12 +38,13 @@ class Numerics:
 
     @contextmanager
     def in_force(self) -> Iterator[None]:
-        """Have a GPU multiply float32 as it is, or round its factors where the precision is tf32.
+        """Have the CPU multiply by `products`; a GPU in float32 as it is, or with rounded factors under tf32.
 
         Left alone torch rounds those of convolutions.
         """
         if self.device.type != "cuda":
-            yield
+            with using(self.products):
+                yield
             return
         matrices, convolutions = torch.backends.cuda.matmul, torch.backends.cudnn
         before = matrices.allow_tf32, convolutions.allow_tf32

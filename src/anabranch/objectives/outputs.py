@@ -6,10 +6,11 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
+from anabranch.kernels.products import PLAIN, in_force
 from anabranch.objectives.backprop import BackPropagation, Loss
 from anabranch.objectives.base import Objective, Precision
 from anabranch.objectives.convolutional import faster
-from anabranch.objectives.feedforward import SigmoidBackPropagation, fits
+from anabranch.objectives.feedforward import FusedBackPropagation, SigmoidBackPropagation, fits, on_cpu, units_of
 from anabranch.objectives.split import SplitBackPropagation
 from anabranch.objectives.wrapped import Penalised
 from anabranch.split.network import SplitNetwork
@@ -79,7 +80,15 @@ def back_propagation(
         return Penalised(objective, network, penalty, network.squares) if penalty else objective
     if loss is None and outputs == "softmax" and fits(network):
         objective = SigmoidBackPropagation(network, precision=precision, seed=seed)
+    elif loss is None and outputs == "softmax" and _is_fused(network):
+        objective = FusedBackPropagation(network, precision=precision, seed=seed)
     else:
         through = faster(network, precision)
         objective = BackPropagation(network, loss=own, precision=precision, seed=seed, through=through)
     return Penalised(objective, network, penalty) if penalty else objective
+
+
+def _is_fused(network: nn.Module) -> bool:
+    """Not where a dropout was switched off by its mode, which fused passes do not heed."""
+    one_mode = len({module.training for module in network.modules()}) == 1
+    return in_force() != PLAIN and one_mode and units_of(network) is not None and on_cpu(network)

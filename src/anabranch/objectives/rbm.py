@@ -5,7 +5,6 @@ from collections.abc import Sequence
 from typing import Protocol
 
 import numpy as np
-import torch
 from torch import Tensor
 
 from anabranch.errors import UsageError
@@ -65,7 +64,8 @@ class RBMObjective(FlatObjective[Noise]):
 
     def _down(self, hidden: Tensor, out: Tensor) -> None:
         """What the hidden units [rows, hidden] give the visible ones [rows, visible]."""
-        self._complete(torch.mm(hidden, self._layer.w, out=out))
+        self._layer.down(hidden, out)
+        self._complete(out)
 
     @abstractmethod
     def _factors(self, batch: Batch, *, again: bool = False) -> tuple[float, Factors]:

@@ -211,6 +211,9 @@ class TrainingOptions:
     """bf16-mixed: bfloat16 matrix products with float32 weights.
     tf32: float32, whose factors a GPU rounds to 10 bits for its products; the CPU does not.
     auto: bf16-mixed where such products are at least 1.3 times as fast on this machine, else float32."""
+    products: Annotated[str, tyro.conf.arg(metavar="NAME")] = "auto"
+    """Who multiplies matrices on the CPU: tiled (ours, which skips zeros), torch, onednn or openblas.
+    plain: torch, with the bits of a plain loop. auto: plain for small runs, else the fastest here (docs/speed.md)."""
     device: Device = setting("cpu", resumable=True, local=True)
     """cuda: a GPU for each process; simulated workers share one.
     auto: cuda where torch sees a GPU, else cpu."""
@@ -245,7 +248,7 @@ class TrainingOptions:
     @property
     def numerics(self) -> Numerics:
         """In what the run computes, once `dtype` and `device` are decided."""
-        return Numerics(self.precision, self.place)
+        return Numerics(self.precision, self.place, self.products)
 
 
 @dataclass(frozen=True)

@@ -47,7 +47,7 @@ PRESETS: dict[str, dict[str, Any]] = {
 }
 
 
-STORED = Config(training=TrainingOptions(steps="plain"), run=RunOptions(rules=1))
+STORED = Config(training=TrainingOptions(steps="plain", products="plain"), run=RunOptions(rules=1))
 """What options a run has that its `config.toml` does not name: those of release 0.1.0."""
 
 
@@ -77,6 +77,8 @@ def read_toml(path: Path, base: Config, *, with_out: bool = True) -> Config:
         base = updated(base, {"run": {"rules": STORED.run.rules}}, str(path))
     elif whole and isinstance(own, dict) and own["rules"] == 2 and "steps" not in tables["training"]:
         own["rules"] = 3  # what 2 meant before runs had such an option
+    if whole:  # of a run before there was a choice, unless it says otherwise
+        base = base.changed(products=STORED.training.products)
     if whole and not with_out and isinstance(tables["run"], dict) and path.with_name("environment.json").exists():
         tables["run"].pop("out", None)
     return updated(base, tables, str(path))

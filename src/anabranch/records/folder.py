@@ -312,7 +312,7 @@ def _same(name: str, then: Any, now: Any) -> bool:
         return True
     if name == "model":
         return bool(now == then) or ModelDescription.parse(now).means(ModelDescription.parse(then))
-    return bool(then == now or (name in ("dtype", "server") and now == "auto"))
+    return bool(then == now or (name in ("dtype", "products", "server") and now == "auto"))
 
 
 def _check_kept(path: Path, then: Config, now: Config) -> None:

@@ -194,4 +194,6 @@ def _losses(books: dict[str, Any]) -> str:
 
 def _speed(task: dict[str, Any]) -> str:
     rate, fraction = f"{task['samples_per_second'] or 0.0:,.0f} samples/s", task["fraction_of_limit"]
+    if fraction is not None and fraction > 1:  # zeros were skipped
+        return f"{rate}, {fraction:.2f} times dense matrix products"
     return rate if fraction is None else f"{rate}, {fraction:.2f} of the matrix products' limit"

@@ -28,7 +28,7 @@ def environment() -> dict[str, Any]:
         "mpi": _mpi_library(),
         "system": f"{platform.system()} {platform.release()}",
         "machine": platform.machine(),
-        "processor": _processor(),
+        "processor": processor(),
         "host": platform.node(),
         "cores": cores(),
         "commit": commit(Path.cwd()),
@@ -63,7 +63,8 @@ def _mpi_library() -> str | None:
     return str(loaded.Get_library_version()).replace("\0", "").strip().splitlines()[0]
 
 
-def _processor() -> str | None:
+def processor() -> str | None:
+    """Its name."""
     try:
         lines = Path("/proc/cpuinfo").read_text(encoding="utf-8", errors="replace").splitlines()
     except OSError:

@@ -1,12 +1,18 @@
-"""What `--device auto` and `--dtype auto` stand for on this machine, and the GPU of this process."""
+"""What auto stands for in `--device`, `--dtype` and `--products` on this machine, and the GPU of this process."""
 
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
 import torch
+from torch import nn
 
+from anabranch.kernels.products import PLAIN, Ways
+from anabranch.kernels.products.trial import remembered
+from anabranch.models import DBN, RBM
 from anabranch.notices import notice
 from anabranch.objectives import Precision
+from anabranch.objectives.feedforward import units_of
+from anabranch.objectives.numerics import Numerics
 from anabranch.options.config import Arithmetic, Config
 from anabranch.options.tables import stored_config
 from anabranch.records.folder import RunFolder
@@ -15,6 +21,7 @@ from anabranch.system.started import local_rank
 from anabranch.training.limit import Products, median_seconds, step
 
 FASTER = 1.3  # times as fast as float32 is fast
+WORTH_A_TRIAL = 10**9  # weights times examples: an epoch of a tenth of a second
 SECONDS = 0.01  # of timing
 
 _PRODUCTS, _BATCH = Products(((784, 500),), ((0, "up"),)), 125
@@ -91,3 +98,24 @@ def measured_rates() -> Rates:
     runs = [step(_PRODUCTS, _BATCH, "float32"), step(_PRODUCTS, _BATCH, "bf16-mixed")]
     float32, bfloat16 = (_BATCH * _PRODUCTS.flop / seconds / 1e9 for seconds in median_seconds(runs, SECONDS))
     return Rates(float32, bfloat16)
+
+
+def with_products(numerics: Numerics, network: nn.Module, examples: int, batch: int, *, fused: bool = True) -> Numerics:
+    """With the ways to multiply that suit the largest layer of `network`, unless they were chosen.
+
+    `fused` says whether the loss and the ranks allow our own passes through a dense network.
+
+    Raises:
+        UsageError: those that were chosen do not exist.
+    """
+    ours = numerics.device.type == "cpu" and (isinstance(network, DBN | RBM) or (fused and units_of(network)))
+    if numerics.products != "auto":
+        Ways.named(numerics.products, numerics.patterns)
+        if not ours and numerics.products != PLAIN:
+            notice(f"products {numerics.products} are for RBMs and dense classifiers on a CPU: torch multiplies here.")
+        return numerics
+    shapes = [p.shape for p in network.parameters() if p.dim() == 2] if ours else []
+    if examples * sum(shape.numel() for shape in shapes) < WORTH_A_TRIAL:
+        return replace(numerics, products=PLAIN)
+    outputs, inputs = max(shapes, key=torch.Size.numel)
+    return replace(numerics, products=remembered(batch, inputs, outputs, numerics.patterns))

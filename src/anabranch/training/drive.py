@@ -16,10 +16,10 @@ from anabranch.options.config import Config
 from anabranch.records.folder import RunFolder
 from anabranch.records.progress import Display
 from anabranch.strategies import Staged, as_it_is
+from anabranch.system.cores import using_threads
 from anabranch.system.signals import StopFlag
 from anabranch.training.contended import warning_of_contention
 from anabranch.training.data_servers import Read, as_they_are
-from anabranch.training.resolve import make_ready
 from anabranch.training.run import ResolvedRun
 from anabranch.training.trainer import Trainer
 from anabranch.training.world import agreed, check_same_options, check_shared, with_server
@@ -59,19 +59,18 @@ def set_up(
         return first()
     check_same_options(config, comm)
     config = with_server(config, comm, display)
-    if config.training.dtype != "auto":
-        make_ready(config.training.dtype, display)  # while the first rank loads the data
     ready = agreed(comm, lambda: None if comm.rank else first(), foreseen)
-    dtype, device, path = json.loads(share_text(comm, json.dumps(_decisions(*ready) if ready else None)))
+    decided, path = json.loads(share_text(comm, json.dumps(_decisions(*ready) if ready else None)))
     if path is not None:
         check_shared(Path(path), comm)
-    run = agreed(comm, lambda: ready[0] if ready else resolved(config.changed(dtype=dtype, device=device)), foreseen)
+    run = agreed(comm, lambda: ready[0] if ready else resolved(config.changed(**decided)), foreseen)
     return run, cast(Folder, None if path is None else RunFolder(Path(path)))
 
 
-def _decisions(run: ResolvedRun, folder: RunFolder | None) -> tuple[str, str, str | None]:
-    """The dtype, the device, and where the run's folder is."""
-    return run.config.training.dtype, run.config.training.device, None if folder is None else str(folder.path)
+def _decisions(run: ResolvedRun, folder: RunFolder | None) -> tuple[dict[str, str], str | None]:
+    """What was measured or found on the first rank's machine, and where the run's folder is."""
+    decided = {name: run.config[name] for name in ("dtype", "device", "products")}
+    return decided, None if folder is None else str(folder.path)
 
 
 def drive(
@@ -122,17 +121,6 @@ def on_ranks(
             return [program(where)]
         with warning_of_contention(threads, display):
             return where.run(program)
-
-
-@contextmanager
-def using_threads(threads: int) -> Iterator[None]:
-    """Give torch so many threads for a while."""
-    before = torch.get_num_threads()
-    torch.set_num_threads(threads)
-    try:
-        yield
-    finally:
-        torch.set_num_threads(before)
 
 
 @contextmanager

@@ -1,11 +1,7 @@
 """What this machine's matrix products alone would allow: those of one training step, timed without all the rest.
 
-A weight matrix [outputs, inputs] meets a batch of n examples in three kinds of products, in a restricted Boltzmann
-machine as in a linear layer; each takes 2 · n · inputs · outputs floating-point operations (FLOP):
-
-    up       [n, inputs] × [inputs, outputs]     activations of the units above
-    down     [n, outputs] × [outputs, inputs]    a reconstruction, or the gradient that goes on to the layer below
-    across   [outputs, n] × [n, inputs]          statistics, or the gradient of the weights
+Each of `kernels.products` takes 2 · n · inputs · outputs floating-point operations (FLOP) for n examples. The factors
+are dense here: a run that skips zeros can pass this limit.
 """
 
 import itertools
@@ -14,11 +10,13 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from itertools import repeat
 from time import perf_counter
-from typing import Literal
+from typing import Literal, get_args
 
 import torch
 from torch import Tensor, nn
 
+from anabranch.kernels.products import PLAIN, in_force, trial
+from anabranch.kernels.products.ways import available
 from anabranch.models.convolutional.modules import LocallyConnected, PartialConvolution
 from anabranch.models.modes import evaluating
 from anabranch.objectives import Precision
@@ -93,13 +91,17 @@ def step_seconds(products: Products, batch: int, precision: Precision) -> float:
 
 
 def step(products: Products, batch: int, precision: Precision) -> Callable[[], None]:
-    """What computes `products` with `batch` examples once, in memory that is there already."""
-    operands = _operands(products, batch, _DTYPES[precision])
+    """What computes `products` with `batch` examples once, in memory that is there already.
+
+    Each product takes the fastest way that is known; torch's while plain products are in force.
+    """
+    operands, ways = _operands(products, batch, _DTYPES[precision]), available(_DTYPES[precision])
+    chosen = [ways["torch" if in_force() == PLAIN else trial.fastest(ways, [one[:3]], margin=1.0)] for one in operands]
 
     def run() -> None:
-        for left, right, result, times in operands:
+        for multiply, (left, right, result, times) in zip(chosen, operands, strict=True):
             for _ in range(times):
-                torch.mm(left, right, out=result)
+                multiply(left, right, result)
 
     return run
 
@@ -126,24 +128,12 @@ def _operands(products: Products, batch: int, dtype: torch.dtype) -> list[tuple[
 
     The windows of pictures come in blocks, for no convolution needs to have them all in memory.
     """
-    chance = torch.Generator().manual_seed(0)
-
-    def filled(*shape: int) -> Tensor:
-        return torch.empty(shape, dtype=dtype).uniform_(generator=chance)
-
-    kinds: list[dict[Kind, tuple[Tensor, Tensor, Tensor]]] = []
+    kinds: list[dict[Kind, trial.Operands]] = []
     times = []
     for (inputs, outputs), places in zip(products.matrices, products.places or repeat(1), strict=False):
         times.append(max(1, round(batch * places / _BLOCK)) if places > 1 else 1)
         rows = batch * places // times[-1]
-        weight, below, above = filled(outputs, inputs), filled(rows, inputs), filled(rows, outputs)
-        kinds.append(
-            {
-                "up": (below, weight.t(), torch.empty_like(above)),
-                "down": (above, weight, torch.empty_like(below)),
-                "across": (above.t(), below, torch.empty_like(weight)),
-            }
-        )
+        kinds.append(dict(zip(get_args(Kind), trial.operands(rows, inputs, outputs, dtype), strict=True)))
     return [(*kinds[number][kind], times[number]) for number, kind in products.calls]
 
 

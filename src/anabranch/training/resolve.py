@@ -1,13 +1,15 @@
 """From options to a run: device, data, model, steps, threads and precision, decided in this order and checked."""
 
 import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import replace
 
 import torch
 from torch import nn
 from torch.nn.modules.batchnorm import _NormBase
 
-from anabranch.data import Dataset, check_sharding, check_unit_interval, smallest_batch
+from anabranch.data import Dataset, Examples, check_sharding, check_unit_interval, smallest_batch
 from anabranch.data.augmentation.rows import augmented
 from anabranch.data.encoding import MOST_CATEGORIES
 from anabranch.data.magnitude import (
@@ -21,7 +23,9 @@ from anabranch.data.magnitude import (
 from anabranch.errors import UsageError, flag
 from anabranch.evaluation.likelihood import possible
 from anabranch.models import DBN, mlp
+from anabranch.models.mlp import UNITS
 from anabranch.objectives import Precision, warm_up
+from anabranch.objectives.feedforward import units_of
 from anabranch.objectives.numerics import FLOAT32
 from anabranch.options.checks import check_ranges, check_settled
 from anabranch.options.config import Config
@@ -34,7 +38,7 @@ from anabranch.records.trackers import check_tracker
 from anabranch.system.cores import useful_threads
 from anabranch.training import plans
 from anabranch.training.build import fitting_model, outlined
-from anabranch.training.device import decided, decided_on_gpu, with_device
+from anabranch.training.device import decided, decided_on_gpu, with_device, with_products
 from anabranch.training.plans import Phase
 from anabranch.training.run import NO_OBJECTS, ResolvedRun, UserObjects
 from anabranch.training.supervise import Supervision
@@ -87,8 +91,8 @@ def resolve(
         for line in wrapped(told, COLUMNS):
             display.say(line)
     config = made
-    parameters = sum(p.numel() for p in outline.parameters())
-    threads = config.parallel.threads or useful_threads(parameters, PhaseOptions.of(config.training).batch, cores)
+    parameters, batch = sum(p.numel() for p in outline.parameters()), PhaseOptions.of(config.training).batch
+    threads = config.parallel.threads or useful_threads(parameters, batch, cores)
     torch.set_num_threads(threads)
     choose = decided if config.training.device == "cpu" else decided_on_gpu
     precision = choose(config.training.dtype, display.say)
@@ -108,8 +112,30 @@ def resolve(
         display.say("the examples lie in memory as they are: without --augment data servers gain next to nothing")
     if isinstance(run.training.plan, Supervision) and not run.model.layered:
         _check_smallest(run, outline)
-    make_ready(precision, display, pictures=run.model.of_pictures, augmented=config.data.augment is not None)
-    return replace(run, spare=cores > threads and config.parallel.world != "simulated")
+    fused = parts.loss is None and config.model.outputs == "softmax" and dataset.train.weights is None and run.span == 1
+    with _compiling(display):
+        numerics = with_products(run.numerics, outline, dataset.examples, batch, fused=fused)
+        with numerics.in_force():
+            warm_up(precision, augmented=config.data.augment is not None, only=_passes(run, outline))
+    if config.run.verbose and numerics.device.type == "cpu":
+        display.say(f"matrix products: {numerics.products}")
+    spare = cores > threads and config.parallel.world != "simulated"
+    return replace(run, config=config.changed(products=numerics.products), numerics=numerics, spare=spare)
+
+
+def _passes(run: ResolvedRun, network: nn.Module) -> set[str]:
+    """Which of those that `warm_up` compiles the run needs."""
+    train = run.dataset.train
+    reading = {"bytes"} if isinstance(train, Examples) and train.features.dtype == torch.uint8 else set()
+    if run.numerics.device.type != "cpu":
+        return reading
+    if isinstance(network, DBN):
+        options = run.config.training
+        chains = options.persistent or options.gibbs_steps > 1 or options.draw
+        return reading | {"chains" if chains else options.pretraining} | ({"sigmoid"} if run.finetuning else set())
+    if run.model.of_pictures:
+        return reading | {"pictures"}
+    return reading | {name for name, kind in UNITS.items() if kind is units_of(network)}
 
 
 def _with_outputs(config: Config, dataset: Dataset) -> Config:
@@ -193,11 +219,17 @@ def _check_smallest(run: ResolvedRun, network: nn.Module) -> None:
     try_alone(run.model.name, network, run.dataset, remedy)
 
 
-def make_ready(precision: Precision, display: Display, *, pictures: bool = False, augmented: bool = False) -> None:
+def make_ready(precision: Precision, display: Display, *, augmented: bool = False) -> None:
     """`warm_up`, with a word to those who wait for it."""
+    with _compiling(display):
+        warm_up(precision, augmented=augmented)
+
+
+@contextmanager
+def _compiling(display: Display) -> Iterator[None]:
     notice = threading.Timer(PATIENCE, display.say, ["compiling for this processor, once for all runs …"])
     notice.start()
     try:
-        warm_up(precision, pictures=pictures, augmented=augmented)
+        yield
     finally:
         notice.cancel()

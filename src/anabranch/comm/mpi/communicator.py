@@ -21,6 +21,7 @@ from anabranch.comm.mpi.receive import Receiver
 from anabranch.comm.mpi.reduce import Reducer
 from anabranch.comm.mpi.request import Expected, Stood, start_sending
 from anabranch.comm.mpi.window import open_window
+from anabranch.comm.shared_reduce import SharedReducer
 from anabranch.errors import Unsupported
 from anabranch.system.started import is_cuda_aware
 
@@ -35,13 +36,13 @@ def _translated(
 
     @wraps(method)
     def translated(self: "MpiCommunicator", /, *args: P.args, **kwargs: P.kwargs) -> R:
-        began = time.monotonic()
+        began, before = time.monotonic(), self._stood.seconds  # one operation may call another
         try:
             return method(self, *args, **kwargs)
         except MPI.Exception as error:
             raise self._failures.translate(error) from error
         finally:
-            self._stood.seconds += time.monotonic() - began
+            self._stood.seconds = before + time.monotonic() - began
 
     return translated
 
@@ -66,7 +67,7 @@ class MpiCommunicator:
         self._comm = mpi_comm
         self._ordered = ordered
         self._began, self._stood = time.monotonic(), stood or Stood()
-        self._reducer = Reducer(mpi_comm, ordered)
+        self._reducer, self._shared = Reducer(mpi_comm, ordered), SharedReducer(self)
         self._failures = Failures(mpi_comm, ulfm_is_live(), alarm)
         self._expected = Expected(mpi_comm, self._failures, self._stood)
         self._receiver = Receiver(mpi_comm, self._failures, self._expected)
@@ -94,8 +95,11 @@ class MpiCommunicator:
     def allreduce(self, x: Tensor, op: Op = "sum") -> None:
         """Reduce `x` over all ranks, in rank order unless `ordered` is off, in place."""
         checks.check_reduction(x, op)
-        self._failures.meet()
-        self._reducer.allreduce(x.view(-1), op)
+        if self._shared.takes(x):
+            self._shared.allreduce(x.view(-1), op)
+        else:
+            self._failures.meet()
+            self._reducer.allreduce(x.view(-1), op)
 
     @_translated
     def allgather(self, x: Tensor, out: Tensor) -> None:

@@ -10,6 +10,7 @@ import heapq
 import math
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextvars import copy_context
 from types import MappingProxyType
 from typing import Protocol
 
@@ -98,6 +99,7 @@ class Scheduler:
         try:
             for strand, program in zip(self.strands, programs, strict=True):
                 strand.greenlet = greenlet(self._body(strand, program, before), parent=self._hub)
+                strand.greenlet.gr_context = copy_context()
                 # Enter every greenlet from here: one that began on top of another's stack would inherit its depth.
                 strand.greenlet.switch()
                 self.schedule(strand, strand.clock, 0)

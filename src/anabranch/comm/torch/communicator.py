@@ -18,6 +18,7 @@ from anabranch.comm.abilities import Spent
 from anabranch.comm.base import Feature, Json, Op, Request, Window
 from anabranch.comm.mapped import machine, open_shared
 from anabranch.comm.reduce import reduce_in_order
+from anabranch.comm.shared_reduce import SharedReducer
 from anabranch.comm.torch.alone import OwnWindow
 from anabranch.comm.torch.group import ProcessGroup, as_bytes, disconnect, make_group
 from anabranch.comm.torch.messages import Group, Post, Sending
@@ -54,7 +55,7 @@ def _translated(
 
     @wraps(method)
     def translated(self: "TorchCommunicator", /, *args: P.args, **kwargs: P.kwargs) -> R:
-        began = time.monotonic()
+        began, before = time.monotonic(), self._process.stood  # one operation may call another
         try:
             return method(self, *args, **kwargs)
         except RuntimeError as error:
@@ -62,7 +63,7 @@ def _translated(
                 raise
             raise self._process.post.translate(error, self._place) from error
         finally:
-            self._process.stood += time.monotonic() - began
+            self._process.stood = before + time.monotonic() - began
 
     return translated
 
@@ -84,7 +85,7 @@ class TorchCommunicator:
             assert process.met is not None
             self._group = make_group(process.met, name, rank, self.size)
             process.groups.add(self._group)
-            self._reducer = Reducer(self._group)
+            self._reducer, self._shared = Reducer(self._group), SharedReducer(self)
 
     @classmethod
     def world(cls) -> "TorchCommunicator":
@@ -137,7 +138,7 @@ class TorchCommunicator:
         if self.size == 1:
             reduce_in_order([x], op, x)
         elif x.numel():
-            self._reducer.allreduce(x.view(-1), op)
+            (self._shared if self._shared.takes(x) else self._reducer).allreduce(x.view(-1), op)
 
     @_translated
     def allgather(self, x: Tensor, out: Tensor) -> None:
