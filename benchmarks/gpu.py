@@ -1,6 +1,6 @@
 """Everything that can be asked of one GPU, in some minutes: the tests, samples/s, and where a step's time goes.
 
-    pip install . pytest pytest-timeout pytest-xdist && python benchmarks/gpu.py
+    pip install ".[test]" && python benchmarks/gpu.py
     python benchmarks/gpu.py --device cpu --short      # does the script work?
 
 The data are random, in MNIST's shape, so nothing is downloaded. The first epoch of each run does not count. What has
@@ -73,7 +73,8 @@ def parts(device: torch.device, short: bool) -> Iterator[tuple[str, Callable[[],
 
 
 def tests() -> str:
-    subprocess.run([sys.executable, "-m", "pytest", "-q", "tests/cli/test_second_device.py"], cwd=ROOT, check=True)
+    files = [path for path in (ROOT / "tests").rglob("test_*.py") if "devices import" in path.read_text()]
+    subprocess.run([sys.executable, "-m", "pytest", "-q", *files], cwd=ROOT, check=True)
     return "passed"
 
 
@@ -94,7 +95,9 @@ def matrix_rate(kind: Numerics, side: int) -> str:
 def dbn(kind: Numerics, examples: int, epochs: int) -> str:
     x = torch.rand(examples, 784)
     how = {"dtype": kind.precision, "device": kind.device.type, "epochs": epochs, "batch_size": 125}
-    tasks = anabranch.fit("dbn:784-500-500-2000", x, test=x[:10], progress=False, **how).summary["tasks"]
+    tasks = anabranch.fit("dbn:784-500-500-2000", (x, None), test=(x[:10], None), progress=False, **how).summary[
+        "tasks"
+    ]
     seconds = sum(task["seconds"] for task in tasks)
     return f"{len(tasks) * epochs * examples / seconds:,.0f} samples/s, {seconds:.1f} s with the first epochs"
 

@@ -10,6 +10,7 @@ epoch to that of the last, so that neither the making of a run nor its test is i
 import argparse
 import os
 import time
+import warnings
 from collections.abc import Callable
 from functools import partial
 from itertools import pairwise, product
@@ -42,6 +43,7 @@ def main() -> int:
     parser.add_argument("--rounds", type=int, default=5)
     options = parser.parse_args()
     torch.set_num_threads(1)
+    warnings.filterwarnings("ignore", ".*no better than guessing")
     sizes = [int(size) for size in options.sizes.split("-")]
     chance = torch.Generator().manual_seed(0)
     x = torch.rand(options.examples, sizes[0], generator=chance)

@@ -1,7 +1,9 @@
 """`anabranch COMMAND`: finds the command, and turns every error into one sentence and an exit code."""
 
+import atexit
 import contextlib
 import errno
+import gc
 import importlib
 import os
 import re
@@ -85,6 +87,9 @@ def main(argv: Sequence[str] | None = None) -> int:
     arguments = list(sys.argv[1:] if argv is None else argv)
     # NumPy multiplies nothing large here, and the threads of its library have been seen to wait for torch's at the end.
     os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
+    if argv is None:  # the process is ours. Collecting among the objects of torch and Numba would take a second.
+        gc.set_threshold(50_000)
+        atexit.register(gc.freeze)
     leave_step()
     spell_strange_letters()
     if os.environ.get("MPLBACKEND", "").startswith("module://"):  # a notebook's, which this environment may not have

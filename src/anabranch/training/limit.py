@@ -96,12 +96,14 @@ def step(products: Products, batch: int, precision: Precision) -> Callable[[], N
     Each product takes the fastest way that is known; torch's while plain products are in force.
     """
     operands, ways = _operands(products, batch, _DTYPES[precision]), available(_DTYPES[precision])
-    chosen = [ways["torch" if in_force() == PLAIN else trial.fastest(ways, [one[:3]], margin=1.0)] for one in operands]
+    ways = {"torch": ways["torch"]} if in_force() == PLAIN else ways
+    distinct = dict(zip(products.calls, operands, strict=True))
+    best = {call: ways[trial.fastest(ways, [one[:3]], margin=1.0, seconds=0.02)] for call, one in distinct.items()}
 
     def run() -> None:
-        for multiply, (left, right, result, times) in zip(chosen, operands, strict=True):
+        for call, (left, right, result, times) in zip(products.calls, operands, strict=True):
             for _ in range(times):
-                multiply(left, right, result)
+                best[call](left, right, result)
 
     return run
 

@@ -106,6 +106,18 @@ def transpose(_typing: Any, source: Any, _at: Any, _step: Any, target: Any, _to:
 
 
 @intrinsic
+def prefetch(_typing: Any, memory: Any, _at: Any) -> Any:
+    """Ask for the 64 numbers from memory[at] on, which need not exist."""
+
+    def code(_context: Any, b: Any, _signature: Any, args: Any) -> None:
+        for line in range(0, 64, 16):
+            place = _place(b, args[0], b.add(args[1], args[1].type(line)), ir.IntType(8))
+            _call(b, "prefetch.p0", ir.VoidType(), place, _INT(0), _INT(3), _INT(1))
+
+    return types.void(memory, types.intp), code
+
+
+@intrinsic
 def claim(_typing: Any, counter: Any) -> Any:
     """counter[0], which is raised by 1 before another thread can read it."""
     return types.int64(counter), lambda _c, b, _s, args: b.atomic_rmw("add", args[0], ir.IntType(64)(1), "monotonic")

@@ -22,7 +22,7 @@ from torch import Tensor
 
 from anabranch.kernels.kernel import Array
 from anabranch.kernels.machine import callback
-from anabranch.kernels.products.simd import SQUARE, claim, floats, fma, load, store, times, transpose
+from anabranch.kernels.products.simd import SQUARE, claim, floats, fma, load, prefetch, store, times, transpose
 
 Matrix = tuple[int, int, int]
 """The address of its first number, and the strides of its rows and columns."""
@@ -138,6 +138,8 @@ def _dense(a: Matrix, panel: Any, c: Matrix, m: int, depth: int, columns: int, b
     for i0 in range(0, m, 6):
         i1, i2, i3 = min(i0 + 1, m - 1), min(i0 + 2, m - 1), min(i0 + 3, m - 1)
         i4, i5 = min(i0 + 4, m - 1), min(i0 + 5, m - 1)
+        for coming in range(i0 + 6, i0 + 12):
+            prefetch(y, coming * ys)
         for j in range(0, columns, _TILE):
             old = columns - j if beta else 0
             y0, y1 = times(beta, load(y, i0 * ys + j, old, _TILE)), times(beta, load(y, i1 * ys + j, old, _TILE))
@@ -172,6 +174,7 @@ def _list(a: Matrix, m: int, depth: int, lists: Array) -> None:
 def _sparse(lists: Array, panel: Any, c: Matrix, m: int, columns: int, beta: Any) -> None:
     y, values, at = floats(c[0]), floats(lists.ctypes.data), m
     for i in range(m):
+        prefetch(y, (i + 3) * c[1])
         row = times(beta, load(y, i * c[1], columns if beta else 0, _PANEL))
         while at < lists[i]:
             row = fma(values[at + 1], load(panel, lists[np.uint64(at)], _PANEL, _PANEL), row)

@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
+from statistics import median
 from time import thread_time
 
 import torch
@@ -21,8 +22,8 @@ from anabranch.system.environment import processor
 Operands = tuple[Tensor, Tensor, Tensor]
 """Left, right, and the result."""
 
-_MARGIN = 1.1  # times as fast as a preferred way, so that noise decides nothing
-_SECONDS, _ROUNDS = 0.06, 2  # of timing, at least
+_MARGIN = 1.15  # times as fast as a preferred way, so that noise decides nothing
+_SECONDS, _ROUNDS = 0.1, 3  # of timing, at least
 _WIDEST, _MOST_ROWS = 1024, 256  # larger products run at the rate of these
 _NONZERO = (1.0, 0.2)  # of probabilities; of binary states and of handwriting
 
@@ -68,17 +69,19 @@ def operands(rows: int, inputs: int, outputs: int, dtype: torch.dtype, nonzero: 
     ]
 
 
-def fastest(ways: Mapping[str, Multiply], cases: Sequence[Operands], margin: float = _MARGIN) -> str:
-    """The first of `ways` whose best time for all `cases` is within a `margin` of the best.
+def fastest(
+    ways: Mapping[str, Multiply], cases: Sequence[Operands], margin: float = _MARGIN, seconds: float = _SECONDS
+) -> str:
+    """The first of `ways` whose median time for all `cases` is within a `margin` of the best.
 
     On one thread, whose own time counts: neither a run's threads nor other programs change the answer.
     """
     rounds: list[list[float]] = []
     with using_threads(1):
-        while len(ways) > 1 and (len(rounds) < _ROUNDS or sum(map(sum, rounds[1:])) < _SECONDS):
+        while len(ways) > 1 and (len(rounds) < _ROUNDS or sum(map(sum, rounds[1:])) < seconds):
             rounds.append([_seconds(way, cases) for way in ways.values()])
-    best = [min(times) for times in zip(*rounds, strict=True)] or [0.0]
-    return next(name for name, seconds in zip(ways, best, strict=True) if seconds <= margin * min(best))
+    best = [median(times) for times in zip(*rounds, strict=True)] or [0.0]
+    return next(name for name, time in zip(ways, best, strict=True) if time <= margin * min(best))
 
 
 def _seconds(way: Multiply, cases: Sequence[Operands]) -> float:
