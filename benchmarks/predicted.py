@@ -122,7 +122,7 @@ def row(run: Run, ranks: int, rounds: list[Times], foretold: Times) -> dict[str,
 
 def measured(run: Run, ranks: int, options: argparse.Namespace, out: Path) -> Times:
     """A real run's epochs."""
-    anabranch("train", *run.arguments(options, str(ranks), out), "--world", "mpi")
+    anabranch("train", *run.arguments(options, str(ranks), out), "--world", "mpi", "--products", "plain")
     clocks: dict[str, list[float]] = defaultdict(list)
     for line in epochs(out / "steps.jsonl"):
         clocks[str(line["task"])].append(float(str(line["seconds"])))

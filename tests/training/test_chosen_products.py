@@ -80,3 +80,8 @@ def test_simulated_workers_of_an_estimator_take_them():
 def test_it_is_said_where_they_do_not_act():
     with pytest.warns(UserWarning, match="torch multiplies here"):
         weights(nn.Linear(300, 3), products="tiled")
+
+
+def test_the_update_of_all_layers_is_that_of_torch():
+    options = {"strategy": "allreduce", "workers": 2, "momentum": 0.9, "clip_norm": 0.1}
+    torch.testing.assert_close(*(weights("mlp:300-8-3", products=name, **options) for name in ("tiled", "plain")))

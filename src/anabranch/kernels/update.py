@@ -41,6 +41,14 @@ def momentum_step_after(w: Array, v: Array, first: int, rest: Array, rate: float
     _rest(w, v, rest, rate, momentum)
 
 
+@compiled
+def momentum_step_of_all(w: Array, v: Array, g: Array, rate: float, momentum: float) -> None:
+    """The same without a penalty, from the whole gradient `g` [P]."""
+    for i in range(len(w)):
+        v[i] = momentum * v[i] + g[i]
+        w[i] -= rate * v[i]
+
+
 @inside
 def _rest(w: Array, v: Array, g: Array, rate: float, momentum: float) -> None:
     start = len(w) - len(g)

@@ -42,6 +42,7 @@ def warm_up(
     batch = Batch(torch.zeros(1, 1, dtype=dtype), torch.zeros(1, dtype=torch.int64))
     for objective in _objectives({*only, "pictures"} if pictures else only, precision):
         objective.descend(batch, Rule().build(objective.weights))
+    Rule(momentum=0.5).build(torch.zeros(1, dtype=dtype)).step(torch.zeros(1, dtype=dtype))
 
 
 def _objectives(names: Collection[str], precision: Precision) -> Iterator[Objective]:

@@ -1,4 +1,4 @@
-"""Update rules of torch.optim on one flat tensor, with schedules by the epoch. We write none of our own."""
+"""Update rules of torch.optim on one flat tensor, with schedules by the epoch."""
 
 import inspect
 import math
@@ -14,6 +14,9 @@ from torch import Tensor
 from torch.optim import lr_scheduler
 
 from anabranch.errors import UsageError, unknown_name
+from anabranch.kernels import Memory
+from anabranch.kernels.products import PLAIN, in_force
+from anabranch.kernels.update import momentum_step_of_all
 
 RuleName = Literal["sgd", "adagrad", "adam", "adamw"]
 Schedule = Literal["constant", "linear", "cosine"]
@@ -154,6 +157,8 @@ class FlatOptimizer:
         self._optimizer = _optimizer(rule, weights)
         self._scheduler = _scheduler(rule, self._optimizer)
         self._epoch = 0
+        # Our own pass is faster than torch's, but rounds otherwise.
+        self._compiled = self.is_light and not rule.is_plain and weights.is_cpu and in_force() != PLAIN
         self._set_momentum()
 
     @property
@@ -174,8 +179,9 @@ class FlatOptimizer:
     @property
     def momentum(self) -> Momentum | None:
         """What a fused update needs under SGD; None under the other rules, and where SGD does more."""
-        if not self.is_light or self._rule.clip_norm is not None:
-            return None
+        return self._sgd() if self.is_light and self._rule.clip_norm is None else None
+
+    def _sgd(self) -> Momentum:
         state = self._optimizer.state[self._weights]
         if state.get("momentum_buffer") is None:
             state["momentum_buffer"] = torch.zeros_like(self._weights)
@@ -192,6 +198,10 @@ class FlatOptimizer:
             clip(gradient, self._rule.clip_norm, self._length)
         if self._rule.decay == "weights":
             self._decay_weights()
+        if self._compiled and gradient.shape == self._weights.shape and (sgd := self._sgd()).coefficient:
+            w, v, g = (Memory(x).array for x in (self._weights, sgd.velocity, gradient))
+            momentum_step_of_all(w, v, g, w.dtype.type(sgd.learning_rate), w.dtype.type(sgd.coefficient))
+            return
         self._weights.grad = gradient
         self._optimizer.step()
         group = self._optimizer.param_groups[0]
