@@ -18,7 +18,7 @@ from itertools import pairwise
 from typing import TextIO
 
 from anabranch import __version__
-from anabranch.errors import AnabranchError, Interrupted, RunLost, UsageError, unknown_name
+from anabranch.errors import AnabranchError, Interrupted, PeerLost, RunLost, UsageError, unknown_name
 from anabranch.notices import Notice
 from anabranch.system.launch import AT_ONCE, NOTHING_KEPT
 from anabranch.system.output import silence_stdout, spell_strange_letters
@@ -178,7 +178,8 @@ def _fail(error: AnabranchError, *, agreed: bool = True) -> int:
 def _report(error: AnabranchError, rank: int) -> None:
     """Say why `rank` fails; its number is in the sentence, unless the error names whose it is."""
     sentence = f"anabranch: {error}" + ("" if rank == 0 or error.of_rank is not None else f" (rank {rank})")
-    Report(error.exit_code, sentence, error.lost if isinstance(error, RunLost) else "").tell()
+    lost = error.lost if isinstance(error, RunLost) else error.who if isinstance(error, PeerLost) else ""
+    Report(error.exit_code, sentence, lost).tell()
 
 
 def _end_processes(error: AnabranchError) -> int:

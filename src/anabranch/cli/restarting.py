@@ -1,6 +1,7 @@
 """Runs that go on by themselves when a process has died."""
 
 import sys
+from collections import Counter
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
@@ -22,14 +23,21 @@ def restarting(
         resumed: the folder of the run that these words go on with, if they do.
 
     Raises:
-        RunLost: once more.
+        RunLost: once more, or always the same before the next checkpoint.
     """
+    failures = Counter[object]()
     for number in range(1, most + 1):
         try:
             return start(words)
         except RunLost as lost:
             folder = resumed or lost.folder
             saved = folder is not None and numbered(RunFolder(Path(folder)).checkpoints)
+            failures[how := (lost.lost, saved[-1] if saved else None)] += 1
+            if failures[how] > 2:
+                print(
+                    f"anabranch: {lost.lost} is lost a third time at the same place: no more restarts", file=sys.stderr
+                )
+                raise
             begin = "from the last checkpoint" if saved else "from the beginning"
             print(f"anabranch: {lost.lost} is lost: restart {number} of {most}, {begin}", file=sys.stderr)
             if lost.folder is not None and resumed is None:

@@ -2,7 +2,7 @@
 
 import shlex
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -24,7 +24,8 @@ from anabranch.records.whereabouts import check_there
 from anabranch.report.wanted import wanted
 from anabranch.simulate.automatic import agreed, decisions
 from anabranch.strategies.catalogue import find
-from anabranch.system.launch import run_local, run_mpirun
+from anabranch.strategies.own_pace.meeting import by_first
+from anabranch.system.launch import has_mpirun, run_local, run_mpirun
 from anabranch.system.reports import Report, tell_folder
 from anabranch.system.signals import how_to_stop
 from anabranch.system.started import (
@@ -38,15 +39,17 @@ from anabranch.system.started import (
     started_ranks,
     torch_ranks,
 )
+from anabranch.system.watchdog import watched
 from anabranch.training.data import check_noted, load_data
 from anabranch.training.device import tell_moved
 from anabranch.training.divided import named
-from anabranch.training.drive import drive, set_up
+from anabranch.training.drive import drive, set_up, survives
 from anabranch.training.resolve import resolve
 from anabranch.training.run import ResolvedRun, living
 from anabranch.training.world import own_cores, with_world
 from anabranch.wording import quoted
 
+SURVIVING_RESTARTS = 3  # for deaths that the others cannot outlive: at the start, or on another MPI
 DESCRIPTION = "Train a model and evaluate it. These are all options."
 SHORT_HELP = """\
 Train a model and evaluate it. The options that most people need:
@@ -60,6 +63,7 @@ Train a model and evaluate it. The options that most people need:
   --batch-size N         likewise
   --max-seconds S        a time limit, for a first try; or --sample 0.1
   --workers N            simulated, unless --world mpi or torch
+  --processes N          that carry the workers; the result stays the same
   --strategy NAME        how workers learn together: averaging, allreduce, …
   --out DIR              the run's folder (runs/DATA-MODEL-DATE)
   --resume DIR           go on with a run that was stopped or killed
@@ -109,6 +113,7 @@ def main(arguments: Sequence[str]) -> int:
         folder = RunFolder(Path(options.resume))
         saved = saved_config(folder)
         config = resumed_config(folder, saved, config.changed(**decisions(saved)) if undecided else config)
+        config = _where_it_is_now(config, arguments)
     elif undecided:
         config = shared_out(config, options.cluster)
     if config.parallel.world == "mpi":
@@ -120,9 +125,13 @@ def main(arguments: Sequence[str]) -> int:
     words = ["train", *given, "--world", config.parallel.world]
     if start := _launcher(config):
         check_restarts(options.max_restarts, starting=True)
-        return restarting(start, words, options.max_restarts, options.resume)
+        most = options.max_restarts or SURVIVING_RESTARTS * config.parallel.survive
+        return restarting(start, words, most, options.resume)
     check_restarts(options.max_restarts, starting=False)
-    return _run(config, resume=options.resume is not None, overwrite=options.overwrite, undecided=undecided)
+    if config.parallel.survive and config.parallel.world not in PROCESSES:
+        notice("--survive has no effect in one process.")
+    with watched() if config.parallel.survive and config.parallel.world in PROCESSES else nullcontext():
+        return _run(config, resume=options.resume is not None, overwrite=options.overwrite, undecided=undecided)
 
 
 def _to_resume(options: TrainArguments) -> str | None:
@@ -134,6 +143,16 @@ def _to_resume(options: TrainArguments) -> str | None:
         raise UsageError("--auto-resume and --overwrite are about the run's folder: give --out, too.")
     again = restarted() if options.overwrite else options.auto_resume or may_be_restarted()
     return out if again and out and options.resume is None and RunFolder(Path(out)).config.is_file() else None
+
+
+def _where_it_is_now(config: Config, arguments: Sequence[str]) -> Config:
+    """Of a resumed run: the processes that were started or asked for now count, and not those that it began on."""
+    said, started = {word.partition("=")[0] for word in arguments}, started_ranks() or torch_ranks()
+    alone = config.parallel.world not in PROCESSES
+    if "--processes" not in said and (started or alone):
+        config = config.changed(processes=None)
+    moved = started or ("--processes" in said and (alone or config.parallel.processes == 1 or not has_mpirun()))
+    return config.changed(world="auto") if moved and "--world" not in said and config.layout.ranks > 1 else config
 
 
 def _tell_unjoined() -> None:
@@ -148,23 +167,29 @@ def _tell_unjoined() -> None:
 
 def _launcher(config: Config) -> Callable[[Sequence[str]], int] | None:
     """What starts the ranks of a run by a command's words; None where it is one process, or they have been started."""
-    if config.parallel.world == "mpi" and not started_ranks() and joinable_ranks() < config.layout.ranks:
+    count = config.layout.processes
+    carried = count < config.layout.ranks
+    if config.parallel.world == "mpi" and not started_ranks() and joinable_ranks() < count:
         serving, each = config.layout.servers, config.layout.span
         first = config.layout.ranks - config.parallel.data_servers
 
         def naming(rank: int) -> str:
+            if carried:
+                return f"process {rank}"
             return named([rank], each, serving) if rank < first else f"rank {rank}, a data server,"
 
-        return partial(run_mpirun, config.layout.ranks, surviving=serving > 0, naming=naming)
-    if config.parallel.world == "torch" and max(1, torch_ranks()) < config.layout.ranks:
-        return partial(run_local, config.layout.ranks)
+        return partial(
+            run_mpirun, count, surviving=config.parallel.survive or (serving > 0 and not carried), naming=naming
+        )
+    if config.parallel.world == "torch" and max(1, torch_ranks()) < count:
+        return partial(run_local, count)
     return None
 
 
 def _run(config: Config, *, resume: bool, overwrite: bool, undecided: bool) -> int:
     """Train in this process: all ranks, or one of many."""
     world = config.parallel.world
-    comm = processes(world).join(config.layout.ranks) if world in PROCESSES else None
+    comm = processes(world).join(config.layout.processes) if world in PROCESSES else None
     leads = comm is None or comm.rank == 0
     display: Display = make_display() if leads else Standby()
     run, folder = set_up(
@@ -185,8 +210,10 @@ def _run(config: Config, *, resume: bool, overwrite: bool, undecided: bool) -> i
         if comm:
             error.agreed = not comm.failed()  # with dead ranks nobody can end by itself: MPI would wait for them
         raise
+    if comm and survives(run.config, comm):
+        _end_with_the_living(comm, folder)
     code = _report(folder, summary, display) if summary else 0
-    if comm and run.servers:
+    if comm and run.servers and comm.size == run.ranks:
         _outlive_the_dead(comm, run)
     return code
 
@@ -245,6 +272,13 @@ def run_folder(run: ResolvedRun, display: Display, *, resume: bool, overwrite: b
     if stopping := how_to_stop():
         display.say(stopping)
     return folder
+
+
+def _end_with_the_living(comm: Communicator, folder: RunFolder) -> None:
+    """Report, and leave without MPI's own end, which would wait for whoever has died until then. Does not return."""
+    by_first(comm, lambda: _report(folder, folder.finished_summary() or {}, make_display()))
+    Report(0).tell()
+    processes("mpi").leave()
 
 
 def _outlive_the_dead(comm: Communicator, run: ResolvedRun) -> None:

@@ -6,7 +6,7 @@ import torch
 from torch import Tensor
 
 from anabranch.comm.base import Op
-from anabranch.errors import CommunicationError, Unsupported, UsageError
+from anabranch.errors import CommunicationError, ReceiveTimeout, Unsupported, UsageError
 
 OPS = ("sum", "mean", "max", "min")
 REDUCIBLE = frozenset(
@@ -115,6 +115,12 @@ def check_seconds(seconds: float) -> None:
     """Raise a UsageError unless time goes forward."""
     if not (seconds >= 0 and math.isfinite(seconds)):
         raise UsageError(f"elapse got {seconds} seconds: give a finite number, 0 or more.")
+
+
+def timed_out(source: int | None, tag: int, timeout: float | None) -> ReceiveTimeout:
+    """The error for a message that has not come."""
+    peer = "any rank" if source is None else f"rank {source}"
+    return ReceiveTimeout(f"no message from {peer} (tag {tag}) within {timeout} s.")
 
 
 def misfit(source: int, found: str, out: Tensor) -> CommunicationError:

@@ -249,7 +249,7 @@ class DBNClassifier(LayeredClassifier):
             plan = replace(phase.plan, strategy=chosen(self.strategy, phase.plan.strategy))
             shard = workers.shard(placed(rows, numerics.device), comm, phase.batch, options.seed, numerics.patterns)
             pretrain(dbn, shard, plan, comm, notes)
-        if comm.rank == 0 or workers.comm:
+        if comm.rank == workers.first:
             self.rbms_ = [BernoulliRBM._of(rbm, options.learning_rate) for rbm in dbn.layers]
             self.pretrain_curves_ = workers.everyones(list(notes.losses.values()))[0]
         return with_classes(dbn, len(self.classes_), config.finetuning.finetune_dropout, options.seed)

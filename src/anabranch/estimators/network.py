@@ -244,14 +244,15 @@ class NetworkEstimator(Kept, BaseEstimator, ABC):
         watch = None if few or phase.plan.loss or rows.labels is None else self._watch(config, rows.labels, phase)
 
         def program(comm: Communicator) -> tuple[nn.Module, Notes]:
-            restored = {self._TASK: states[0 if workers.comm else comm.rank]} if states else None
+            restored = {self._TASK: states[comm.rank - workers.first]} if states else None
             notes = Notes(restored=restored, keep=keep, say=self._say if self.verbose and not comm.rank else None)
             network = begin(comm, notes).to(numerics.device)
             shard = workers.shard(shown, comm, phase.batch, config.training.seed, numerics.weights)
             share = (0, 1) if workers.sizes else (comm.rank, comm.size)
             measure = partial(held.errors, network, *share) if held else None
-            if held and (comm.rank == 0 or workers.comm):
-                wrong, examples = np.sum(workers.everyones(held.errors(network)), 0).tolist()
+            if held and comm.rank == workers.first:
+                own = held.errors(network)
+                wrong, examples = np.sum(workers.everyones(own), 0).tolist() if workers.sizes else own
                 notes.best = Best(network, 1 - wrong / examples) if warm else Best(network)
             plan = phase.plan if comm.rank else replace(phase.plan, watch=watch)
             supervise(network, shard, plan, comm, notes, self._TASK, held_out=measure)

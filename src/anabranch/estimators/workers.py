@@ -10,6 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from anabranch.comm.base import Communicator, Feature
+from anabranch.comm.carried import CarriedWorld, carried_by
 from anabranch.comm.processes import PROCESSES, joined
 from anabranch.comm.simulated import SimulatedWorld
 from anabranch.comm.staging import reaching
@@ -27,9 +28,9 @@ from anabranch.strategies import Shard, Strategy
 from anabranch.strategies.shard import Rows
 from anabranch.system.cores import useful_threads
 from anabranch.system.started import group_ranks, in_pool, on_its_own, started_ranks, torch_ranks
+from anabranch.training import drive
 from anabranch.training.device import with_products
-from anabranch.training.drive import on_ranks
-from anabranch.training.partitions import check_partitioned, partition_sizes
+from anabranch.training.partitions import check_partitioned, check_uncarried, partition_sizes
 from anabranch.training.world import check_started, joins_nobody, own_cores, with_world
 
 R = TypeVar("R")
@@ -43,7 +44,7 @@ class Workers:
         count: how many.
         shuffle: whether every epoch has an order of its own; else it is that of the data.
         cores: for this process.
-        comm: of the processes, where each is one worker.
+        comm: of the processes that carry them, if there are such.
         sizes: examples of each, where each has brought its own.
     """
 
@@ -57,6 +58,16 @@ class Workers:
     def alone(cls) -> "Workers":
         """This process by itself."""
         return cls(1, shuffle=False, cores=own_cores(None))
+
+    @property
+    def first(self) -> int:
+        """The first worker of this process."""
+        return carried_by(self.comm.rank, self.comm.size, self.count).start if self.comm else 0
+
+    @property
+    def carried(self) -> bool:
+        """Whether they are more than their processes."""
+        return self.comm is not None and self.count > self.comm.size
 
     def examples(self, here: int) -> int:
         """How many all train on, where this process has so many."""
@@ -86,6 +97,7 @@ class Workers:
         if len(set(self.everyones(f"{x.shape[1]} {x.dtype}"))) > 1:
             raise DataError("X differs between the ranks in its features or its dtype: make them alike.")
         if partitioned:
+            check_uncarried(self.count, self.comm)
             return replace(self, sizes=partition_sizes(self.comm, x.shape[0]))
         some = rows_of(x, labels).take(
             torch.linspace(0, x.shape[0] - 1, ROWS, dtype=torch.float64).long(), torch.float64
@@ -105,7 +117,7 @@ class Workers:
         """
         if self.sizes:
             check_partitioned(strategy)
-        if self.comm and hasattr(strategy, "hosting") and Feature.WINDOW not in self.comm.provides:
+        if self.comm and hasattr(strategy, "hosting") and (self.carried or Feature.WINDOW not in self.comm.provides):
             raise UsageError("here this strategy needs a rank that serves: use anabranch.fit, or strategy='averaging'.")
         return strategy
 
@@ -127,8 +139,10 @@ class Workers:
         """What `program`, which trains such a `model` on this process's `examples`, returns on each of its workers."""
         products = self.everyones(with_products(numerics, model, self.examples(examples), batch).products)[0]
         with replace(numerics, products=products).in_force():
-            where = reaching(self.comm, numerics.device) if self.comm else SimulatedWorld(self.count)
-            return on_ranks(program, where, self.threads(model, batch), Silence())
+            where: drive.World = self.comm or SimulatedWorld(self.count)
+            where = CarriedWorld(self.comm, self.count) if self.comm and self.carried else where
+            threads = 1 if self.carried else self.threads(model, batch)
+            return drive.on_ranks(lambda comm: program(reaching(comm, numerics.device)), where, threads, Silence())
 
 
 @contextmanager

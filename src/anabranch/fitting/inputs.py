@@ -34,7 +34,7 @@ from anabranch.records.folder import RunFolder
 from anabranch.records.progress import Display
 from anabranch.strategies import strategy
 from anabranch.training.data import tell_data, with_validation
-from anabranch.training.partitions import as_partition, check_partitioned, pooled
+from anabranch.training.partitions import as_partition, check_partitioned, check_uncarried, pooled
 from anabranch.training.resolve import resolve
 from anabranch.training.run import ResolvedRun, UserObjects
 from anabranch.training.trial import as_taken, try_out
@@ -197,6 +197,7 @@ def loaded(
 ) -> tuple[Dataset, UserObjects]:
     """As `FitInputs.load`, with a validation part where one is needed; `display` says what was read."""
     if comm:
+        check_uncarried(config.layout.ranks, comm)
         name = config.parallel.strategy
         check_partitioned(strategy(name, DEFAULT_RULE, config.strategy_options(name)), config.layout.span)
     dataset, parts = given.load(config, comm)
@@ -223,8 +224,8 @@ def resolved(
 
 
 def _modules(config: Config) -> int:
-    """How many this process trains."""
-    return 1 if config.parallel.world in PROCESSES else config.layout.ranks
+    """How many this process trains, at most."""
+    return -(-config.layout.ranks // (config.layout.processes if config.parallel.world in PROCESSES else 1))
 
 
 def as_cluster(given: object) -> Cluster | None:

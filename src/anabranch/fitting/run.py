@@ -126,7 +126,7 @@ def fit(
         strategy: a name, as of `--strategy`; a strategy object, with its own update rule; or a class, which is made
             with the rule that the following options describe.
         every: as `--every`.
-        workers: how many; on MPI and torch.distributed as many as there are.
+        workers: how many; on MPI and torch.distributed one a process, unless more are given.
         world: auto: the program's own group of torch.distributed, or the ranks of mpirun, srun or torchrun, where
             every rank must call this; else single for one worker, else simulated. These two never join anybody.
         partitioned: each rank brings its own part of the data; else all bring the whole, which is dealt out.

@@ -12,6 +12,7 @@ from torch import nn
 
 from anabranch.cluster import Cluster
 from anabranch.comm.base import Communicator
+from anabranch.comm.carried import carried_by
 from anabranch.comm.processes import PROCESSES, joined
 from anabranch.comm.tensors import gather_all, share_tensors, share_text
 from anabranch.data import Preparation, Scaling
@@ -130,6 +131,7 @@ def _trained(
     history: History,
 ) -> Fit:
     ended: list[tuple[nn.Module, Any, Any]] = []
+    first = carried_by(comm.rank, comm.size, run.ranks).start if comm else 0
 
     def finished(living: Communicator, model: nn.Module, network: nn.Module | None, summary: object) -> None:
         epochs = history.as_json()
@@ -137,10 +139,10 @@ def _trained(
             for one in {id(module): module for module in (model, network) if module is not None}.values():
                 share_tensors(living, one.state_dict().values())
             epochs, summary = json.loads(share_text(living, json.dumps([epochs, summary])))
-        if comm or living.rank == 0:
+        if (comm and comm.size == run.ranks) or living.rank == first:
             ended.append((trained_model(given.model, model, network), epochs, summary))
 
-    run = replace(run, parts=replace(run.parts, records=[history], finished=finished))
+    run = replace(run, parts=replace(run.parts, records=[history], finished=finished, first_rank=first))
     if comm:
         drive(run, folder, display, comm)
         return fit_of(*ended[0], _predictor(ended[0][0], run))

@@ -53,6 +53,14 @@ class Noise:
         state: dict[str, Any] = dict(np.random.SFC64(seed).state)
         self.state[:] = state["state"]["state"]
 
+    def get_state(self) -> Tensor:
+        """Where the stream stands, in bytes."""
+        return torch.tensor(self.state.view(np.uint8))
+
+    def set_state(self, state: Tensor) -> None:
+        """Go on from there."""
+        self.state[:] = state.numpy().view(np.uint64)
+
     def words(self, rows: int, columns: int, place: Place = ALL) -> Array:
         """The next [rows, columns] 16-bit words; a row takes whole 64-bit words, those of units elsewhere, too."""
         before, after = place

@@ -41,6 +41,15 @@ class Gibbs:
         self.generator.manual_seed(seed)
         self._noise.seed(seed)
 
+    def get_state(self) -> Tensor:
+        """Where the stream stands, in bytes."""
+        return torch.cat([self._noise.get_state(), self.generator.get_state()])
+
+    def set_state(self, state: Tensor) -> None:
+        """Go on from there."""
+        self._noise.set_state(state[: self._noise.state.nbytes])
+        self.generator.set_state(state[self._noise.state.nbytes :].clone())
+
     def activation(self, v: Tensor) -> Tensor:
         """Of the hidden units at β = 1: b + Wv, [rows, hidden]."""
         if self.ways:

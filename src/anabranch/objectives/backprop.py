@@ -13,7 +13,7 @@ from anabranch.comm.base import Communicator
 from anabranch.errors import UsageError
 from anabranch.models.flat import flat_parameters, trained_parameters, views
 from anabranch.models.modes import evaluating
-from anabranch.objectives.base import Objective, Precision, Ready, number
+from anabranch.objectives.base import Objective, Precision, Ready, Stream, number
 from anabranch.objectives.factors import LinearFactors, SufficientFactors
 from anabranch.objectives.noise import ModuleNoise
 from anabranch.objectives.part import Cost, Part, Shape, Slope
@@ -74,6 +74,10 @@ class BackPropagation(Objective):
     def start_epoch(self, seed: int) -> None:
         """Seed the module's noise of the coming epoch."""
         self._noise.seed(seed)
+
+    def streams(self) -> Sequence[Stream]:
+        """The module's."""
+        return [self._noise]
 
     def buffers(self) -> list[Tensor]:
         """The module's."""

@@ -127,6 +127,10 @@ class Objective(Protocol):
         """Make all noise until the next call a function of `seed` alone, so that a resumed epoch repeats it."""
         ...
 
+    def streams(self) -> Sequence["Stream"]:
+        """Of its noise: a checkpoint within an epoch keeps where they stand."""
+        return ()
+
     def buffers(self) -> list[Tensor]:
         """Tensors of the model that are no weights, but that training changes, such as running statistics.
 
@@ -139,8 +143,20 @@ class Objective(Protocol):
         return {}
 
 
-class Seeded(Protocol):
-    """A stream of chance."""
+class Stream(Protocol):
+    """A stream of chance whose place can be kept, as that of a `torch.Generator`."""
+
+    def get_state(self) -> Tensor:
+        """Bytes [n]."""
+        ...
+
+    def set_state(self, state: Tensor, /) -> object:
+        """Go on from what `get_state` gave."""
+        ...
+
+
+class Seeded(Stream, Protocol):
+    """One that can be started anew."""
 
     def seed(self, seed: int) -> None:
         """Start the stream of `seed`."""
@@ -170,3 +186,7 @@ class FlatObjective(Objective, Generic[N]):
     def start_epoch(self, seed: int) -> None:
         """Seed the noise of the coming epoch."""
         self._noise.seed(seed)
+
+    def streams(self) -> Sequence[Stream]:
+        """Its one."""
+        return [self._noise]

@@ -10,34 +10,24 @@ from torch import Tensor
 from anabranch.kernels import Noise, threshold_states
 from anabranch.kernels.noise import ALL, Place
 from anabranch.models.rbm import bernoulli
+from anabranch.objectives.base import Seeded
 from anabranch.seeding import global_generators
 
 
-class States(Protocol):
+class States(Seeded, Protocol):
     """An explicit stream of chance, which decides binary states."""
-
-    def seed(self, seed: int) -> None:
-        """Start the stream of `seed`."""
-        ...
 
     def drawn(self, probability: Tensor, place: Place = ALL) -> Tensor:
         """Binary states of `probability` [rows, units], in its dtype; of a layer with units before and after these."""
         ...
 
 
-class OwnStates:
+class OwnStates(Noise):
     """Those of our kernels, to the bit."""
-
-    def __init__(self, seed: int) -> None:
-        self._noise = Noise(seed)
-
-    def seed(self, seed: int) -> None:
-        """See `States.seed`."""
-        self._noise.seed(seed)
 
     def drawn(self, probability: Tensor, place: Place = ALL) -> Tensor:
         """See `States.drawn`."""
-        return threshold_states(probability, self._noise, place)
+        return threshold_states(probability, self, place)
 
 
 class TorchStates:
@@ -50,6 +40,14 @@ class TorchStates:
     def seed(self, seed: int) -> None:
         """See `States.seed`."""
         self._generator.manual_seed(seed)
+
+    def get_state(self) -> Tensor:
+        """Where the stream stands, in bytes."""
+        return self._generator.get_state()
+
+    def set_state(self, state: Tensor) -> None:
+        """Go on from there."""
+        self._generator.set_state(state)
 
     def drawn(self, probability: Tensor, place: Place = ALL) -> Tensor:
         """See `States.drawn`."""
@@ -72,6 +70,14 @@ class ModuleNoise:
         self._states: Sequence[Tensor] = [
             torch.Generator(own.device).manual_seed(seed).get_state() for own in self._generators
         ]
+
+    def get_state(self) -> Tensor:
+        """Where the stream stands, in bytes."""
+        return torch.cat(list(self._states))
+
+    def set_state(self, state: Tensor) -> None:
+        """Go on from there."""
+        self._states = [part.clone() for part in torch.split(state, [len(own) for own in self._states])]
 
     @contextmanager
     def in_force(self) -> Iterator[None]:

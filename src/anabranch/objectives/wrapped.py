@@ -9,7 +9,7 @@ from torch import Tensor, nn
 
 from anabranch.errors import UsageError
 from anabranch.models import trained_parameters
-from anabranch.objectives.base import Objective, Ready, number
+from anabranch.objectives.base import Objective, Ready, Stream, number
 from anabranch.objectives.factors import SufficientFactors
 from anabranch.objectives.part import Part
 from anabranch.optim import Shapes
@@ -55,6 +55,10 @@ class Wrapped(Objective):
     def start_epoch(self, seed: int) -> None:
         """As the objective's."""
         self._objective.start_epoch(seed)
+
+    def streams(self) -> Sequence[Stream]:
+        """As the objective's."""
+        return self._objective.streams()
 
     def buffers(self) -> list[Tensor]:
         """As the objective's."""

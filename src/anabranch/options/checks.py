@@ -27,6 +27,12 @@ def check_before_launch(config: Config) -> None:
         raise UsageError(f"{flag('target')} and {flag('labels')} both name what is predicted: leave one out.")
     check_data_servers(config)
     _check_needs(config, "parameter server")
+    if config.parallel.survive and config.layout.hosting:
+        raise UsageError(
+            f"{flag('survive')} is for strategies in step: with {flag('server')} ranks:1 this one outlives its "
+            f"workers, "
+            f"and with {flag('copies')} 2 any rank."
+        )
     for name in sorted(config.strategy_names):
         strategy(name, DEFAULT_RULE, config.strategy_options(name))
 

@@ -298,7 +298,7 @@ class RunOptions:
     )
     """Log the options and every epoch to Weights & Biases or MLflow, as their own environment variables direct."""
     checkpoint_seconds: float = setting(10.0, least=0, resumable=True)
-    """Least time between checkpoints; they are written at the end of an epoch."""
+    """Time between checkpoints. Strategies in step write them within an epoch, too; the others at its end."""
     tensorboard: bool = setting(False, resumable=True)
     """Write event files for TensorBoard, too, into the run's folder."""
     verbose: bool = setting(False, resumable=True)

@@ -23,6 +23,7 @@ class RankLayout:
         parts: of a network, each of which a strategy trains by itself; None without such a strategy.
         workers_per_replica: the most that train one copy of the parameters, in memory that they share.
         needs_server: whether windows do not do: somebody must coordinate, decompress, multiply or wait.
+        carriers: the processes that were asked for, if any were.
     """
 
     workers: int
@@ -32,6 +33,7 @@ class RankLayout:
     parts: int | None
     workers_per_replica: int
     needs_server: bool
+    carriers: int | None = None
 
     @classmethod
     def of(cls, options: ParallelOptions, strategies: Collection[str]) -> "RankLayout":
@@ -47,6 +49,7 @@ class RankLayout:
         sharing = said.get("workers_per_replica", usual)
         encoded = said.get("compress", NONE) != NONE or said.get("push", GRADIENTS) != GRADIENTS
         served = any(entry.served for entry in entries) or encoded or max(sharing, copies, span) > 1 or "quorum" in said
+        served = served or 1 < (options.processes or 1) < options.workers
         hosting = None
         if any(entry.hosted for entry in entries):
             if copies > 1 and span > 1:
@@ -57,7 +60,7 @@ class RankLayout:
             chosen = f"ranks:{max(copies, 1)}" if served else "window"
             server = chosen if options.server == "auto" else options.server
             hosting = Hosting.parse(server, options.shards, reassign=options.reassign, copies=copies)
-        return cls(options.workers, hosting, options.data_servers, span, parts, sharing, served)
+        return cls(options.workers, hosting, options.data_servers, span, parts, sharing, served, options.processes)
 
     @property
     def servers(self) -> int:
@@ -68,6 +71,11 @@ class RankLayout:
     def ranks(self) -> int:
         """All."""
         return (self.servers + self.workers) * self.span + self.data_servers
+
+    @property
+    def processes(self) -> int:
+        """Of a world of processes."""
+        return self.carriers or self.ranks
 
     def workers_among(self, started: int) -> int:
         """How many workers so many ranks make, which a launcher has `started`.

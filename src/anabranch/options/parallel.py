@@ -134,6 +134,11 @@ class _Processes:
     """single: one process. simulated: all workers in this process, in virtual time. mpi: real processes.
     torch: real processes without MPI, by torch.distributed (Gloo, on CPUs).
     auto: mpi under mpirun or srun, torch under torchrun, else single for one worker, else simulated."""
+    processes: Annotated[int | None, tyro.conf.arg(metavar="INT")] = setting(None, least=1, resumable=True)
+    """Processes that carry the workers, with one thread each unless --threads says more. Their number changes no result
+    of a strategy in step, and may differ on --resume. By default one a worker, or those that a launcher has started."""
+    survive: bool = setting(False, resumable=True)
+    """When a process dies or freezes, the others take over its workers from the last checkpoint. Needs Open MPI 5."""
     threads: Annotated[int | None, tyro.conf.arg(metavar="INT")] = setting(
         None, least=1, reason="a process needs at least one thread", local=True
     )

@@ -25,6 +25,7 @@ from anabranch.system.tensorfile import tensors_in, write_tensors
 
 KEPT = 2  # the newest, and the one before it in case the newest is damaged
 FORMAT = 1
+WITHIN_AN_EPOCH = 2  # the format with a position, which earlier versions must not take for the start of the epoch
 MODEL = "model.safetensors"
 
 
@@ -34,7 +35,7 @@ class Progress:
 
     Attributes:
         running: the running task's summary so far: task (its name), epochs, error, examples, seconds; and "ended" where
-            a monitor has ended it.
+            a monitor has ended it, "position" within an epoch.
         errors: of the running task's epochs.
         steps: rank 0's updates in it.
         finished: summaries of the tasks before it, in order.
@@ -86,7 +87,8 @@ class Checkpoints:
         gathered = comm.gather(sums)
         if gathered is not None:
             files = {key: value for part in gathered if isinstance(part, dict) for key, value in part.items()}
-            content = {"format": FORMAT, "ranks": comm.size, "files": files, "progress": asdict(progress)}
+            number = WITHIN_AN_EPOCH if state.position else FORMAT
+            content = {"format": number, "ranks": comm.size, "files": files, "progress": asdict(progress)}
             write_json(partial / "state.json", content)
             self._publish(partial, final)
         comm.barrier()
@@ -119,7 +121,7 @@ def load_newest(folder: Path, rank: int) -> Checkpoint | None:
     # A task that runs on fewer ranks (fine-tuning on one) leaves nothing for the others.
     tensors = _read(newest, mine, content) if rank < content["ranks"] else {}
     ended = progress.running.pop("ended", False)
-    state = TaskState(tuple(progress.errors), progress.steps, tensors, ended)
+    state = TaskState(tuple(progress.errors), progress.steps, tensors, ended, progress.running.pop("position", 0))
     return Checkpoint(int(newest.name), progress, model, state)
 
 
@@ -186,9 +188,9 @@ def _state(folder: Path) -> dict[str, Any]:
     path = folder / "state.json"
     try:
         content: dict[str, Any] = json.loads(path.read_text(encoding="utf-8"))
-        if content["format"] != FORMAT:
+        if content["format"] not in (FORMAT, WITHIN_AN_EPOCH):
             raise CheckpointError(
-                f"checkpoint {folder} has format {content['format']}, but this version reads format {FORMAT}: "
+                f"checkpoint {folder} has format {content['format']}, but this version reads formats 1 and 2: "
                 "go on with the version that wrote it."
             )
         Progress(**content["progress"])

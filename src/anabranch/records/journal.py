@@ -6,6 +6,7 @@ from contextlib import ExitStack, suppress
 from dataclasses import replace
 from typing import Any, cast
 
+import torch
 from torch import Tensor
 
 from anabranch.comm.abilities import Spent, offstage, virtual_time
@@ -14,6 +15,7 @@ from anabranch.errors import CheckpointError, UsageError
 from anabranch.notices import notice
 from anabranch.records.checkpoint import Checkpoints, Progress, load_newest, newest
 from anabranch.records.folder import RunFolder
+from anabranch.records.polling import Polls
 from anabranch.records.progress import Display, Silence, Standby
 from anabranch.records.record import Extent, Record, Recorder
 from anabranch.strategies import EpochReport, TaskState, Throughput
@@ -87,7 +89,7 @@ class RunJournal:
         self._mark, self._used, self._ranks = Spent(0.0, None), 0, list[Throughput]()
         self._staleness: float | None = None
         self._running: dict[str, Any] = dict(found.running) if found else {}
-        self._remarked = False
+        self._remarked, self._polls, self._share = False, Polls(), 1.0
         self.earlier_seconds: float = sum(task["seconds"] for task in (*self.finished, self._running) if task)
         self._began = self._saved_at = time.monotonic()
 
@@ -112,8 +114,12 @@ class RunJournal:
                 self._running |= {"virtual_began": self._clock(), "virtual_seconds": 0.0}
         self._began = time.monotonic() - self._running["seconds"]
         self._set_mark()
-        self._extent = epochs, steps
+        self._extent, self._polls = (epochs, steps), Polls()
         self._display.start(task, epochs, steps, done)
+        position = (self.restored(task) or TaskState()).position
+        self._share = 1 - position / max(steps, 1)  # of the epoch, that is made now
+        for index in range(position):
+            self._display.on_step(Step(index, done, 0.0, 0))
 
     def account(self) -> dict[str, Any]:
         """What another rank must know to keep this run's journal in the place of this one."""
@@ -199,8 +205,10 @@ class RunJournal:
                 )
             if self._verbose:
                 self._display.on_ranks(self._ranks)
-            self._display.on_epoch(replace(report, last=report.last or any(wishes)))
+            made, self._share = round(self._share * report.examples), 1.0
+            self._display.on_epoch(replace(report, last=report.last or any(wishes), examples=made))
         self._ranks, self._staleness = [], None
+        self._polls.begin_epoch()
         return any(wishes)
 
     def on_traffic(self, traffic: dict[str, Any]) -> None:
@@ -230,6 +238,19 @@ class RunJournal:
         """The signal that this process has had, or 0."""
         return self._flag.signal_number
 
+    def poll(self, comm: Communicator) -> tuple[int, bool]:
+        """See `Polling`. Never in virtual time, where waiting for the others would count."""
+        if self._checkpoints is None or self._clock or not self._polls.is_due():
+            return 0, False
+        wishes = torch.tensor([self.stop_signal(), self.checkpoint_due(), self._polls.long, -self._polls.proposal()])
+        self._agree(wishes, comm)
+        signal_number, due, long, interval = wishes.tolist()
+        self._polls.interval = -interval
+        return (signal_number, bool(due)) if long else (0, False)
+
+    def _agree(self, wishes: Tensor, comm: Communicator) -> None:
+        offstage(comm).allreduce(wishes, "max")
+
     def save(self, state: TaskState, comm: Communicator) -> None:
         """Write a checkpoint with all ranks of `comm`, if there is a folder for it."""
         if self._checkpoints is None:
@@ -238,11 +259,16 @@ class RunJournal:
         world = [list(account) for account in virtual.accounts()] if virtual else None
         recorded = self._recorder.flush() if self._recorder else Extent(0, "")
         running = self._running | ({"ended": True} if state.ended else {})
+        began = time.monotonic()
+        if state.position:
+            running |= {"position": state.position, "seconds": began - self._began}
         progress = Progress(
             running, list(state.errors), state.steps, self.finished, recorded.length, recorded.sha256, world
         )
         self._checkpoints.save(progress, self._model(), state, offstage(comm))
         self._saved_at = time.monotonic()
+        if state.position and self._leads and self._saved_at - began > max(1.0, self._checkpoint_seconds / 4):
+            notice("checkpoints take more than a fifth of the time: raise the option checkpoint-seconds.")
 
     def note_kept(self, epoch: int) -> None:
         """That the task which has ended last leaves the weights of `epoch`, counted from 0."""

@@ -125,6 +125,10 @@ class ReplicaJournal(RunJournal):
                 tensors[f"{_OWN.format(rank)}{name}" if name in tensors else name] = room
         return tensors
 
+    def _agree(self, wishes: Tensor, comm: Communicator) -> None:
+        super()._agree(wishes, comm)
+        self._replica.allreduce(wishes, "max")
+
     def _agreed(self, value: int) -> int:
         room = torch.tensor([int(value)])
         self._replica.allreduce(room, op="max")

@@ -82,6 +82,7 @@ def write_results(
         "servers": hosting.servers if hosting else 0,
         "data_servers": config.parallel.data_servers,
         "world": config.parallel.world,
+        **({"processes": config.parallel.processes} if config.parallel.processes else {}),
         "seed": config.training.seed,
         "dtype": config.training.dtype,
         "threads": torch.get_num_threads(),
@@ -128,6 +129,7 @@ def sentences(summary: dict[str, Any], folder: RunFolder) -> list[str]:
         summary["threads"],
         summary.get("split", 1),
         summary.get("data_servers", 0),
+        summary.get("processes"),
     )
     compressed = f", compressed ({summary['compress']})" if summary.get("compress") else ""
     then = f", then {summary['finetune_strategy']}" if summary.get("finetune_strategy") else ""
@@ -150,12 +152,21 @@ def answer(summary: dict[str, Any]) -> str:
     return "" if error is None else f"{part} error {100 * error:.2f} %"
 
 
-def describe_ranks(workers: int, servers: int, world: str, threads: int, split: int = 1, data_servers: int = 0) -> str:
+def describe_ranks(
+    workers: int,
+    servers: int,
+    world: str,
+    threads: int,
+    split: int = 1,
+    data_servers: int = 0,
+    processes: int | None = None,
+) -> str:
     """For example '2 workers, simulated world, 1 thread', '2 workers, 1 server, mpi world, 1 thread a process'."""
     each = " a process" if world in PROCESSES else ""
     serving = f", {counted(servers, 'server')}" if servers else ""
     serving += f" of {split} ranks" if split > 1 else ""
     serving += f", {counted(data_servers, 'data server')}" if data_servers else ""
+    serving += f" on {processes} process{'es' * (processes > 1)}" if processes else ""
     return f"{counted(workers, 'worker')}{serving}, {world} world, {counted(threads, 'thread')}{each}"
 
 

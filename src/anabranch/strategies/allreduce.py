@@ -62,7 +62,7 @@ class Allreduce:
         optimizer = task.optimizer(self.rule, w)
         dealer = Dealer(task, comm) if self.balance and comm.size > 1 else None
         mean = Averager(task, comm, self.compress, overlap=self.overlap, dealer=dealer, push=self.push)
-        for batches in task.epochs(comm):
+        for batches in task.epochs(comm, stepwise=True):
             yield from in_lockstep(task, mean, optimizer, dealer.batches() if dealer else batches)
 
 

@@ -62,7 +62,7 @@ class Averaging:
         dealer = Dealer(task, comm) if self.balance and comm.size > 1 else None
         mean = Averager(task, comm, self.compress, dealer=dealer)
         rounds = Rounds(task, optimizer, self.every, lambda: average_updates(w, common, mean), dealer)
-        for batches in task.epochs(comm):  # (7)
+        for batches in task.epochs(comm, stepwise=True):  # (7)
             yield from rounds.epoch(dealer.batches() if dealer else batches)  # (3) to (6)
         rounds.end()
 

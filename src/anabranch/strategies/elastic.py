@@ -120,7 +120,7 @@ class ElasticSync:
 
         task.judged_by(at_the_end)
         rounds = Rounds(task, optimizer, self.every, exchange)
-        for batches in task.epochs(comm):
+        for batches in task.epochs(comm, stepwise=True):
             yield from rounds.epoch(batches)
         rounds.end()
         w.copy_(centre)

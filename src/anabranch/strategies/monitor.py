@@ -83,19 +83,21 @@ class Throughput:
 
 @dataclass(frozen=True)
 class TaskState:
-    """Where a rank's task stands at the end of an epoch: all that it needs to go on.
+    """Where a rank's task stands: all that it needs to go on.
 
     Attributes:
         errors: of the epochs so far; their number is the number of finished epochs.
         steps: this rank's updates so far.
         tensors: of the strategy, the update rule and the objective, by name.
         ended: whether a monitor has ended the task.
+        position: minibatches of the running epoch that are done.
     """
 
     errors: tuple[float, ...] = ()
     steps: int = 0
     tensors: dict[str, Tensor] = field(default_factory=dict)
     ended: bool = False
+    position: int = 0
 
 
 class Monitor(Protocol):
@@ -155,6 +157,15 @@ class Heir(Protocol):
 
     def lead(self) -> None:
         """From now on this rank is the one that records and shows the run, if it is not yet."""
+        ...
+
+
+@runtime_checkable
+class Polling(Protocol):
+    """A monitor that may want a stop or a checkpoint within an epoch."""
+
+    def poll(self, comm: Communicator) -> tuple[int, bool]:
+        """Between two steps: the signal that asks for a stop, and whether to save; alike on all ranks. Collective."""
         ...
 
 

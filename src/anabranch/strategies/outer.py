@@ -56,7 +56,7 @@ def train_in_rounds(
 
     if every is not None:
         task.judged_by(ended)
-    for batches in task.epochs(comm):
+    for batches in task.epochs(comm, stepwise=True):
         yield from rounds.epoch(batches)
     rounds.end()
 

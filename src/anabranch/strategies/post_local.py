@@ -63,7 +63,7 @@ class PostLocal:
         of_gradients = Averager(task, comm, self.compress)
         of_updates = Averager(task, comm, self.compress, name="unsent updates")
         rounds = Rounds(task, optimizer, self.every, lambda: average_updates(w, common, of_updates))
-        for batches in task.epochs(comm):
+        for batches in task.epochs(comm, stepwise=True):
             if task.epoch < switch:
                 yield from in_lockstep(task, of_gradients, optimizer, batches)
                 common.copy_(w)

@@ -181,8 +181,11 @@ class Shard:
         each = sharding.steps_per_epoch(self.total, self.size, self.batch_size)
         return each * self.size if self.rank == SERVES else each
 
-    def batches(self, epoch: int) -> Iterator[Batch]:
-        """Each example of the shard once, in an order of the epoch's own, or in that of an `ordered` shard."""
+    def batches(self, epoch: int, start: int = 0) -> Iterator[Batch]:
+        """Each example of the shard once, in an order of the epoch's own, or in that of an `ordered` shard.
+
+        The batches before `start` are left out.
+        """
         if self.ordered:
             steps = -(-len(self) // self.batch_size) if self.adopted else self.steps
             positions = list(torch.tensor_split(torch.arange(len(self)), steps))
@@ -193,6 +196,7 @@ class Shard:
             positions = sharding.pass_batches(len(self), epoch, self.rank, self.seed, self.batch_size)
         else:
             positions = sharding.epoch_batches(self.total, epoch, self.rank, self.size, self.seed, self.batch_size)
+        positions = positions[start:]
         rows, source = self.members[torch.cat(positions)], rows_in(epoch, self.source)
         yield from taken_each(source, torch.split(rows, [len(batch) for batch in positions]), self.dtype)
 

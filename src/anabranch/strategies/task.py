@@ -9,6 +9,7 @@ import itertools
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
+from dataclasses import replace
 from typing import Any
 
 import torch
@@ -22,12 +23,13 @@ from anabranch.objectives.base import Objective
 from anabranch.optim import FlatOptimizer, Rule
 from anabranch.seeding import derive_seed
 from anabranch.strategies.judged import Judged, lent
-from anabranch.strategies.monitor import EpochReport, Heir, Monitor, Silent, TaskState, Throughput, Watch
+from anabranch.strategies.monitor import EpochReport, Heir, Monitor, Polling, Silent, TaskState, Throughput, Watch
 from anabranch.strategies.shard import Shard
 from anabranch.strategies.stopping import Stopping
 from anabranch.strategies.tally import Tally
 from anabranch.types import Batch, Step
 
+_WITHIN = "within the epoch."
 _END = 2  # among wishes, above that for a checkpoint
 
 Measure = Callable[[], tuple[float, int]]
@@ -72,6 +74,7 @@ class Task:
         self._seed, self._monitor = seed, monitor or Silent()
         watcher: object = monitor
         self._heir = watcher if isinstance(watcher, Heir) else None
+        self._polling = watcher if isinstance(watcher, Polling) else None
         self._measure, self._finish, self._quantity = measure, finish, quantity
         self._watch = watch
         self._restored = restored or TaskState()
@@ -134,8 +137,11 @@ class Task:
         """
         self._judged = weights
 
-    def epochs(self, comm: Communicator) -> Iterator[Iterator[Batch]]:
+    def epochs(self, comm: Communicator, *, stepwise: bool = False) -> Iterator[Iterator[Batch]]:
         """The batches of one epoch after another, until all ranks agree to end.
+
+        With `stepwise` the strategy promises that it keeps all its state (`keep`), and takes a batch only when it is
+        done with the one before. Then a long epoch may be saved, and stopped, between any two batches.
 
         Raises:
             Interrupted: a signal came on some rank; a checkpoint was written.
@@ -144,7 +150,7 @@ class Task:
             self.objective.start_epoch(derive_seed(self._seed, self.epoch))
             self.advance(self.epoch)
             self._tally.start()
-            yield self.shard.batches(self.epoch)
+            yield self._stepwise(comm, self._polling) if stepwise and self._polling else self.shard.batches(self.epoch)
             self._end_epoch(comm)
 
     def step(self, loss: float, batch: Batch) -> Step:
@@ -269,6 +275,36 @@ class Task:
     def interrupted(self, signal_number: int) -> Interrupted:
         """The error with which a task ends early; a checkpoint must have been written."""
         return Interrupted(signal_number, f"stopped by a signal in {self.name} after epoch {self.epoch}.")
+
+    def _stepwise(self, comm: Communicator, monitor: Polling) -> Iterator[Batch]:
+        start = self._restored.position if self.epoch == len(self._restored.errors) else 0
+        if start:
+            self._resume_epoch()
+        last = self.shard.steps
+        for done, batch in enumerate(self.shard.batches(self.epoch, start), start + 1):
+            yield batch
+            signal_number, due = monitor.poll(comm) if done < last else (0, False)
+            if signal_number or due:
+                self.check_finite()
+                self._monitor.save(self._state_after(done), comm)
+            if signal_number:
+                comm.barrier()
+                where = f"{self.name} after step {done:,} of epoch {self.epoch + 1}"
+                raise Interrupted(signal_number, f"stopped by a signal in {where}.")
+
+    def _state_after(self, batches: int) -> TaskState:
+        """With the epoch's losses and noise; as [1, 1, n], which a split network takes for no weights or units."""
+        state, tally = self.state(), torch.tensor([self._tally.loss, self._tally.examples], dtype=torch.float64)
+        more = {"tally": tally} | {f"noise.{n}": one.get_state() for n, one in enumerate(self.objective.streams())}
+        tensors = state.tensors | {_WITHIN + name: x.view(1, 1, -1) for name, x in more.items()}
+        return replace(state, tensors=tensors, position=batches)
+
+    def _resume_epoch(self) -> None:
+        kept = {name: x.flatten().clone() for name, x in self.kept(_WITHIN).items()}
+        self._tally.loss, self._tally.examples = float(kept["tally"][0]), int(kept["tally"][1])
+        for number, stream in enumerate(self.objective.streams()):
+            if (state := kept[f"noise.{number}"]).shape == stream.get_state().shape:  # another device has other noise
+                stream.set_state(state)
 
     def _end_epoch(self, comm: Communicator) -> None:
         self.check_finite()

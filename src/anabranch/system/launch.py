@@ -117,6 +117,14 @@ def find_mpirun() -> str:
     return found
 
 
+def has_mpirun() -> bool:
+    """Whether `find_mpirun` finds one."""
+    try:
+        return bool(find_mpirun())
+    except UsageError:
+        return False
+
+
 def mpirun_command(mpirun: str, ranks: int, private: str, *, surviving: bool = False) -> list[str]:
     """The command that starts `ranks` ranks; `private` is a folder for the shared memory of this run alone.
 

@@ -14,7 +14,7 @@ from anabranch.system.started import killed_by
 SAVING = "stopping at the end of this epoch or before, and saving; Ctrl-C again: at once"
 ENDING = "stopping at the end of this epoch; Ctrl-C again: at once"
 IN_A_HURRY = (
-    "stopping: {launcher} ends its ranks within two seconds, in which an epoch must end to be saved; a SIGUSR1 instead "
+    "stopping: {launcher} ends its ranks within two seconds, in which a checkpoint must be written; a SIGUSR1 instead "
     "has them save first"
 )
 IN_A_JOB = "stopping at the end of this epoch or before, and saving, if Slurm waits so long (after scancel, 30 seconds)"

@@ -3,19 +3,22 @@
 import json
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager, nullcontext
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, TypeVar, cast
 
 import torch
 
-from anabranch.comm.base import Communicator
+from anabranch.comm.base import Communicator, Feature
+from anabranch.comm.carried import CarriedWorld
 from anabranch.comm.simulated import SimulatedWorld
 from anabranch.comm.tensors import share_text
 from anabranch.errors import PeerLost
 from anabranch.options.config import Config
 from anabranch.records.folder import RunFolder
-from anabranch.records.progress import Display
+from anabranch.records.progress import Display, Standby
 from anabranch.strategies import Staged, as_it_is
+from anabranch.strategies.own_pace.meeting import together
 from anabranch.system.cores import using_threads
 from anabranch.system.signals import StopFlag
 from anabranch.training.contended import warning_of_contention
@@ -24,6 +27,7 @@ from anabranch.training.run import ResolvedRun
 from anabranch.training.trainer import Trainer
 from anabranch.training.world import agreed, check_same_options, check_shared, with_server
 
+World = Communicator | SimulatedWorld | CarriedWorld
 R = TypeVar("R")
 Folder = TypeVar("Folder", bound=RunFolder | None)
 
@@ -101,22 +105,41 @@ def drive(
         AnabranchError: as `Trainer.run`.
     """
     world, comm = (where, None) if isinstance(where, SimulatedWorld) else (None, where)
-    if comm is not None:
-        comm.barrier()  # the clock of rank 0 must not run while the others load the data
-    leads, watched = comm is None or comm.rank == 0, watched or run.config.run.test_each_epoch
-    holding = folder.held() if folder and leads else nullcontext()
-    listening = StopFlag().listening(announce=leads) if folder else nullcontext(StopFlag())
-    with holding, listening as stop, closing(display):
-        trainer = Trainer(run, folder, display, stop, staged, world is not None, watched, read)
-        results = on_ranks(trainer.run, where or SimulatedWorld(run.ranks), run.threads, display)
-    return (results[0] or {}) if comm else first_result(results)
+    watched, surviving = watched or run.config.run.test_each_epoch, survives(run.config, comm)
+    listening = StopFlag().listening(announce=not (comm and comm.rank)) if folder else nullcontext(StopFlag())
+
+    def train(alive: Communicator | None) -> dict[str, Any]:
+        leads, shown, now = not (alive and alive.rank), display, run
+        if alive and comm and alive.size < comm.size:
+            shown = display.speak() if leads and isinstance(display, Standby) else display
+            shown.say(
+                f"{comm.size - alive.size} of {comm.size} processes lost: the rest go on from the last checkpoint"
+            )
+            now = replace(run, config=run.config.changed(processes=alive.size))
+        ranks: World = alive or world or SimulatedWorld(run.ranks)
+        if alive:
+            alive.barrier()  # the clock of rank 0 must not run while the others load the data
+            if surviving or alive.size < run.ranks:  # a death breaks off all that goes through one communicator
+                ranks = CarriedWorld(alive, run.ranks)
+        with folder.held() if folder and leads else nullcontext(), closing(shown):
+            trainer = Trainer(now, folder, shown, stop, staged, world is not None, watched, read)
+            results = on_ranks(trainer.run, ranks, run.threads, shown)
+        return (results[0] or {}) if alive else first_result(results)
+
+    with listening as stop:
+        return together(comm, train) if comm and surviving else train(comm)
 
 
-def on_ranks(
-    program: Callable[[Communicator], R], where: Communicator | SimulatedWorld, threads: int, display: Display
-) -> list[R]:
-    """What `program` returns on the ranks that this process holds: all of a simulated world, or its own."""
+def survives(config: Config, comm: Communicator | None) -> bool:
+    """Whether the processes of `comm` take over the workers of one that dies."""
+    return config.parallel.survive and comm is not None and Feature.FAILURES in comm.provides
+
+
+def on_ranks(program: Callable[[Communicator], R], where: World, threads: int, display: Display) -> list[R]:
+    """What `program` returns on the ranks that this process holds: all of a simulated world, some, or its own."""
     with using_threads(threads), _without_faint_numbers():
+        if isinstance(where, CarriedWorld):
+            return where.run(program)
         if not isinstance(where, SimulatedWorld):
             return [program(where)]
         with warning_of_contention(threads, display):

@@ -140,3 +140,9 @@ def as_partition(dataset: Dataset, comm: Communicator, display: Display) -> Data
 def mean_over(comm: Communicator, value: float, sizes: Sequence[int]) -> float:
     """Of all ranks' `value`, by their examples. Collective."""
     return float(np.average(gather_all(comm, value), weights=sizes))
+
+
+def check_uncarried(workers: int, comm: Communicator) -> None:
+    """Refuse more workers than there are processes, each of which brings one part."""
+    if workers > comm.size:
+        raise UsageError(f"with partitioned=True each of the {comm.size} processes is one worker: leave workers out.")

@@ -92,6 +92,7 @@ def resolve(
             display.say(line)
     config = made
     parameters, batch = sum(p.numel() for p in outline.parameters()), PhaseOptions.of(config.training).batch
+    cores = 1 if config.parallel.processes else cores  # torch may round otherwise on other threads
     threads = config.parallel.threads or useful_threads(parameters, batch, cores)
     torch.set_num_threads(threads)
     choose = decided if config.training.device == "cpu" else decided_on_gpu

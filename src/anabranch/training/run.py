@@ -58,12 +58,13 @@ class UserObjects:
     finished: Callable[[Communicator, nn.Module, nn.Module | None, dict[str, Any] | None], None] = _nothing
     metrics: Mapping[str, Metric] = field(default_factory=dict)
     replicas: Sequence[tuple[nn.Module, Loss | None]] = ()
+    first_rank: int = 0  # whose the first of them is
 
     def of(self, rank: int) -> "UserObjects":
         """Those of one rank, where each has a module of its own."""
         if not self.replicas:
             return self
-        module, loss = self.replicas[rank]
+        module, loss = self.replicas[rank - self.first_rank]
         return replace(self, build=lambda *_: module, loss=loss, replicas=())
 
 

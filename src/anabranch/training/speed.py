@@ -103,7 +103,9 @@ def _work(run: ResolvedRun, phase: Phase[Pretraining] | Phase[Supervision], prod
     steps = steps_per_epoch(examples, workers, phase.batch)
     batch = -(-shard_length(examples, 0, workers) // (steps * phase.plan.accumulate))
     parallel = run.config.parallel
-    return Work(products, batch, workers * run.span if parallel.world in PROCESSES else 1)
+    return Work(
+        products, batch, min(workers * run.span, run.config.layout.processes) if parallel.world in PROCESSES else 1
+    )
 
 
 def _sizes(network: nn.Module) -> list[int]:

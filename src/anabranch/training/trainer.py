@@ -2,6 +2,8 @@
 
 import math
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
@@ -10,10 +12,10 @@ import torch
 from torch import nn
 
 from anabranch.comm.abilities import offstage, time_spent, virtual_time
-from anabranch.comm.base import Communicator
+from anabranch.comm.base import Communicator, Feature
 from anabranch.comm.staging import reaching
 from anabranch.comm.tensors import share_tensors
-from anabranch.errors import AnabranchError, PeerLost, flag
+from anabranch.errors import AnabranchError, Interrupted, PeerLost, flag
 from anabranch.evaluation.guessing import AgainstGuessing, loss_of_guessing
 from anabranch.models import DBN
 from anabranch.options.phase import PhaseOptions
@@ -122,7 +124,7 @@ class Trainer:
             journal.records += self._records()
             how = run.config.parallel
             staff = describe_ranks(
-                run.workers, run.servers, how.world, torch.get_num_threads(), run.span, run.data_servers
+                run.workers, run.servers, how.world, torch.get_num_threads(), run.span, run.data_servers, how.processes
             )
             gpu = "" if run.numerics.device.type == "cpu" else f", on {gpus.name(run.numerics.device)}"
             self.display.say(f"{staff}, {run.numerics.precision}{gpu}")
@@ -238,14 +240,15 @@ class Trainer:
             return model
         assert isinstance(model, DBN)  # which is why it has layers to train
         group = taking_part(own.team, phase.workers, phase.servers)
-        if group is not None:
-            patterns = replace(self._shard(group, phase), dtype=self.resolved.numerics.patterns)
-            options, watch = self.resolved.config.training, None
-            if options.likelihood_each:
-                watch = LikelihoodWatch(model, self.resolved.dataset, options.likelihood_each, options.epochs)
-                journal.test, journal.pausing = watch.after_epoch, _pausing(phase.plan.strategy, group)
-            pretrain(model, patterns, phase.plan, group, journal, self.staged, watch)
-            journal.test = None
+        with _stopping_together(own.team, group):
+            if group is not None:
+                patterns = replace(self._shard(group, phase), dtype=self.resolved.numerics.patterns)
+                options, watch = self.resolved.config.training, None
+                if options.likelihood_each:
+                    watch = LikelihoodWatch(model, self.resolved.dataset, options.likelihood_each, options.epochs)
+                    journal.test, journal.pausing = watch.after_epoch, _pausing(phase.plan.strategy, group)
+                pretrain(model, patterns, phase.plan, group, journal, self.staged, watch)
+                journal.test = None
         if phase.servers + phase.workers < own.team.size:  # the others serve in fine-tuning, and begin there
             share_tensors(offstage(own.team), model.state_dict().values())
         own.gather(model, journal)
@@ -259,9 +262,9 @@ class Trainer:
         run = self.resolved
         alive = living(run, own.team, run.servers)
         phase = replace(phase, servers=serving(run, alive, own.team, phase.servers))
-        group = taking_part(alive, phase.workers, phase.servers)
-        if group is not None:
-            self._supervise(FINE_TUNING, network, phase, phase.plan, own, group, journal)
+        with _stopping_together(alive, group := taking_part(alive, phase.workers, phase.servers)):
+            if group is not None:
+                self._supervise(FINE_TUNING, network, phase, phase.plan, own, group, journal)
         return network
 
     def _supervise(
@@ -336,6 +339,22 @@ class Trainer:
         if run.dataset.partitions:
             return Shard.own(rows, comm, run.dataset.partitions.sizes, phase.batch, run.seed, run.numerics.weights)
         return Shard.at(rows, comm, phase.servers, phase.batch, run.seed, run.numerics.weights)
+
+
+@contextmanager
+def _stopping_together(comm: Communicator, group: Communicator | None) -> Iterator[None]:
+    """Have the ranks of `comm` that take no part in a phase stop, too, if a signal stops the `group` that does."""
+    if group is comm or Feature.FAILURES in comm.provides:  # those go on, or end, without the others
+        yield
+        return
+    try:
+        yield
+    except Interrupted as error:
+        comm.allreduce(torch.tensor([error.exit_code - 128]), "max")
+        raise
+    comm.allreduce(number := torch.tensor([0]), "max")
+    if number:
+        raise Interrupted(int(number), "stopped by a signal.")
 
 
 def _pausing(strategy: Strategy, comm: Communicator) -> float:

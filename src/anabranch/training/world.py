@@ -13,6 +13,7 @@ from typing import Any, TypeVar, get_args
 import torch
 
 from anabranch.comm.base import Communicator, Feature
+from anabranch.comm.processes import PROCESSES
 from anabranch.comm.tensors import gather_all, share_text
 from anabranch.errors import AnabranchError, UsageError, flag, unknown_name
 from anabranch.fields import Usual
@@ -25,6 +26,7 @@ from anabranch.strategies.catalogue import find
 from anabranch.system import gpus
 from anabranch.system.cores import Allotment, allotment, least_share, unjoined_share
 from anabranch.system.files import write_text
+from anabranch.system.launch import has_mpirun
 from anabranch.system.started import (
     IN_ONE_PROCESS,
     announced_ranks,
@@ -57,6 +59,11 @@ def with_world(config: Config) -> Config:
     world, workers = config.parallel.world, config.parallel.workers
     launched, started = found_ranks(world)
     check_before_launch(config)
+    asked = config.parallel.processes
+    if world == "auto" and not started and (asked or config.parallel.survive * workers) > 1:
+        world = "mpi" if config.parallel.survive or has_mpirun() else "torch"
+    if world in IN_ONE_PROCESS and (asked or 1) > 1:
+        raise UsageError(f"the {world} world is one process, not {asked}: leave {flag('processes')} out.")
     if world == "auto":
         world = launched if started else "single" if config.layout.ranks == 1 else "simulated"
     if world == "single" and config.layout.ranks > 1:
@@ -66,11 +73,31 @@ def with_world(config: Config) -> Config:
             f"a single process is one worker, not {workers}{more}: use {flag('world')} simulated or {flag('world')} "
             "mpi."
         )
-    if world == launched and started:
-        workers = config.layout.workers_among(started)
+    if world in PROCESSES and (count := started if world == launched and started else asked):
+        if asked not in (None, count):
+            raise UsageError(f"{flag('processes')} {asked}, but {count} were started: leave it out.")
+        if count < config.layout.ranks and (asked or workers > 1):
+            _check_carried(config, asked := count)
+        elif not started and workers > 1 and count > config.layout.ranks:
+            raise UsageError(
+                f"{flag('processes')} {count} are more than {workers} workers can use: give at most "
+                f"{config.layout.ranks}."
+            )
+        else:
+            workers = config.layout.workers_among(count)
     if launched == "mpi" and world != "mpi" and started > 1:
         raise UsageError(f"{started} ranks were started, each of which would run alone: use {flag('world')} mpi.")
-    return config.changed(world=world, workers=workers)
+    return config.changed(world=world, workers=workers, processes=asked)
+
+
+def _check_carried(config: Config, processes: int) -> None:
+    """Refuse what needs a process for each worker."""
+    sharing = any(find(name).one_node for name in config.strategy_names) or config.layout.workers_per_replica > 1
+    if sharing or config.parallel.server == "window":
+        raise UsageError(
+            f"workers that share memory or windows need a process each, and there are {processes} for "
+            f"{config.layout.ranks}: start as many, or use {flag('world')} simulated."
+        )
 
 
 def found_ranks(asked: World) -> tuple[World, int]:
@@ -141,8 +168,12 @@ def with_server(config: Config, comm: Communicator, display: Display) -> Config:
             f"{flag('copies')} {copies} does not help here, where the first death ends the run: only Open MPI 5 under "
             "mpirun --with-ft ulfm goes on"
         )
+    if config.parallel.survive and Feature.FAILURES not in comm.provides:
+        display.say("--survive needs Open MPI 5 under mpirun --with-ft ulfm: here a death ends all processes")
     if config.parallel.server != "auto" or config.layout.hosting is None:
         return config
+    if comm.size < config.layout.ranks:
+        return config.changed(server=f"ranks:{copies}")
     found = SERVED if config.layout.needs_server else probe(comm)
     server = "window" if found.works else f"ranks:{copies}"
     care = "the care of rank 0" if copies == 1 else f"the care of ranks 0 to {copies - 1}"

@@ -66,7 +66,7 @@ class Scheduler:
     """Runs one program a strand until all have finished.
 
     `on_stop` is told of each strand that stops at its foreseen time, while it still seems alive to the others;
-    `on_death` of each that they can know to be dead.
+    `on_death` of each that they can know to be dead. `on_idle` is called while none can go on, and may wake some.
 
     Args:
         size: number of strands.
@@ -81,6 +81,7 @@ class Scheduler:
         self.switches = 0
         self.on_stop: Callable[[Strand], None] = lambda _: None
         self.on_death: Callable[[Strand], None] = lambda _: None
+        self.on_idle: Callable[[], None] | None = None
         self._queue: list[Entry] = []
         self._unfinished = size
         self._failure: BaseException | None = None
@@ -205,9 +206,10 @@ class Scheduler:
 
     def _step(self) -> None:
         """One turn of the hub, which runs only when a strand has ended or none can go on."""
-        following = self._pop()
-        if following is None:
-            raise DeadlockError(deadlock_sentence(self._waits()))
+        while (following := self._pop()) is None:
+            if self.on_idle is None:
+                raise DeadlockError(deadlock_sentence(self._waits()))
+            self.on_idle()
         self._switch(following)
         if self._failure is not None:
             raise self._failure

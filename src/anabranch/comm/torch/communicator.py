@@ -199,14 +199,14 @@ class TorchCommunicator:
         checks.check_memory(out)
         if self._process.post is None:
             time.sleep(timeout or 0.0)  # for a message that nobody can send
-            raise _timed_out(source, tag, timeout)
+            raise checks.timed_out(source, tag, timeout)
         members = self._place.members
         sources = members if source is None else (members[source],)
         receipt = self._process.post.expect(out, sources, self._place, tag)
         try:
             receipt.wait(timeout)
         except ReceiveTimeout:
-            raise _timed_out(source, tag, timeout) from None
+            raise checks.timed_out(source, tag, timeout) from None
         assert receipt.header is not None
         return members.index(receipt.header.source)
 
@@ -299,11 +299,6 @@ class TorchCommunicator:
         checks.check_memory(x)
         assert self._process.post is not None
         return self._process.post.start_sending(x, self._place.members[to], self._place, tag)
-
-
-def _timed_out(source: int | None, tag: int, timeout: float | None) -> ReceiveTimeout:
-    peer = "any rank" if source is None else f"rank {source}"
-    return ReceiveTimeout(f"no message from {peer} (tag {tag}) within {timeout} s.")
 
 
 def _number(name: str) -> int:

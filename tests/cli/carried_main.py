@@ -1,0 +1,47 @@
+"""Every rank of `test_processes.py`: the conformance checks and `fit`, with more workers than processes."""
+
+import json
+import sys
+import warnings
+from pathlib import Path
+
+import torch
+from torch import nn
+
+import anabranch
+from anabranch.comm.carried import CarriedWorld
+from anabranch.comm.processes import joined
+from anabranch.optim import Rule
+from anabranch.strategies.catalogue import SELF_CONTAINED
+
+X = torch.rand(400, 12, generator=torch.Generator().manual_seed(0))
+Y = (X[:, 0] * 3).long()
+CASES = {name: {"strategy": name} for name in (*SELF_CONTAINED, "sampled-averaging", "admm")} | {
+    "overlap": {"strategy": anabranch.Allreduce(Rule(), overlap=True, compress="int8")},
+    "vectors": {"strategy": anabranch.Allreduce(Rule(), push="vectors")},
+    "split": {"split": 2},
+}
+
+
+def results(world, workers):
+    found, common = {}, {"world": world, "workers": workers, "epochs": 2, "threads": 1, "progress": False}
+    for name, options in CASES.items():
+        torch.manual_seed(0)
+        module = nn.Sequential(nn.Linear(12, 8), nn.Sigmoid(), nn.Dropout(0.1), nn.Linear(8, 8), nn.Linear(8, 3))
+        anabranch.fit(module, (X, Y), **common, **options)
+        found[name] = nn.utils.parameters_to_vector(module.parameters()).tolist()
+    found["dbn"] = anabranch.fit("dbn:12-8-8", (X, Y), finetune_epochs=1, **common).summary["weights_sha256"]
+    estimator = anabranch.MLPClassifier((8,), max_iter=2, early_stopping=True, random_state=0)
+    found["estimator"] = estimator.set_params(world=world, workers=workers).fit(X, Y).coefs_[0].tolist()
+    return found
+
+
+if __name__ == "__main__":
+    sys.path.append(str(Path(__file__).parents[1] / "comm"))
+    from conformance import checks_of
+
+    warnings.simplefilter("ignore")
+    world, workers, out = sys.argv[1:]
+    with joined(world) as processes:
+        CarriedWorld(processes, 5).run(lambda comm: [check(comm) for check in checks_of(comm.provides).values()])
+    Path(out, f"{processes.rank}.json").write_text(json.dumps(results(world, int(workers))))

@@ -1,0 +1,139 @@
+"""Any number of processes, a stop after any step, and a death: the same bits."""
+
+import json
+import os
+import signal
+import subprocess
+import sys
+from contextlib import contextmanager
+from pathlib import Path
+
+import carried_main
+import pytest
+from cli_helpers import assert_same_result, checkpoints, resume, sentence, summary, train, write_data
+from launching import run_mpi
+from test_restarts import DYING
+
+from anabranch.cli.main import main
+from anabranch.cli.restarting import restarting
+from anabranch.errors import RunLost
+from anabranch.records import polling
+from anabranch.records.journal import RunJournal
+from anabranch.strategies.catalogue import SELF_CONTAINED
+from anabranch.system import watchdog
+
+pytestmark = pytest.mark.usefixtures("warm_python")
+RUN = ["--workers", "3", "--batch-size", "4", "--epochs", "2", "--threads", "1"]
+
+
+@pytest.fixture
+def data(tmp_path):
+    return write_data(tmp_path / "data")
+
+
+@contextmanager
+def stopped_after(steps):
+    """Every epoch counts as long, and a signal comes in this step of the run."""
+    on_step, made = RunJournal.on_step, []
+
+    def counting(journal, step):
+        on_step(journal, step)
+        if journal._leads:
+            made.append(step)
+            if len(made) == steps:
+                os.kill(os.getpid(), signal.SIGTERM)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(polling, "SHORT", 0.0)
+        patch.setattr(polling, "PERIOD", 1e-9)
+        patch.setattr(RunJournal, "on_step", counting)
+        yield
+
+
+def test_carried_workers_conform_and_learn_as_simulated_ones(tmp_path):
+    done = run_mpi(2, Path(carried_main.__file__), ["mpi", "3", str(tmp_path)], tmp_path)
+    assert done.returncode == 0, done.stderr
+    expected = carried_main.results("simulated", 3)
+    for rank in range(2):
+        assert json.loads((tmp_path / f"{rank}.json").read_text()) == expected
+
+
+@pytest.mark.parametrize(
+    ("options", "steps"),
+    [
+        *((f"--strategy {name}" + " --every 3" * (name != "allreduce"), 5) for name in SELF_CONTAINED),
+        ("--persistent --centred", 1),
+        ("--strategy allreduce --compress int8 --optimizer adam", 2),
+        ("--model dbn:16-8 --split 2 --persistent", 6),
+        ("--model dbn:16-8 --finetune-dropout 0.3 --finetune-batch-size 4", 10),
+        ("--model dbn:16-8 --finetune-dropout 0.3 --finetune-batch-size 4 --outputs logistic", 10),
+    ],
+)
+def test_a_run_stopped_within_an_epoch_ends_the_same(options, steps, data, tmp_path, capfd):
+    assert train(data, tmp_path / "whole", *RUN, *options.split()) == 0
+    with stopped_after(steps):
+        assert train(data, tmp_path / "run", *RUN, *options.split()) == 143
+    assert f"after step {steps % 4} of epoch" in capfd.readouterr().err
+    assert json.loads((checkpoints(tmp_path / "run")[-1] / "state.json").read_text())["format"] == 2
+    assert resume(tmp_path / "run") == 0
+    assert_same_result(tmp_path / "whole", tmp_path / "run")
+
+
+@pytest.mark.parametrize("world", [[], ["--world", "torch"]])
+def test_it_goes_on_with_other_processes(world, data, tmp_path):
+    assert train(data, tmp_path / "whole", *RUN, "--finetune-workers", "one") == 0
+    with stopped_after(2):
+        assert train(data, tmp_path / "run", *RUN, "--finetune-workers", "one") == 143
+    assert main(["runs", str(tmp_path)]) == main(["report", str(tmp_path / "run")]) == 0
+    assert resume(tmp_path / "run", "--processes", "2", *world) == 0
+    assert summary(tmp_path / "run")["processes"] == 2
+    assert_same_result(tmp_path / "whole", tmp_path / "run")
+
+
+def test_a_server_may_share_its_process(data, tmp_path):
+    assert train(data, tmp_path / "run", *RUN, "--strategy", "downpour", "--processes", "2") == 0
+    assert [summary(tmp_path / "run")[name] for name in ("workers", "servers", "processes")] == [3, 1, 2]
+
+
+def test_the_others_take_over_from_the_first_process(data, tmp_path, capfd, monkeypatch):
+    (tmp_path / "dying_first.py").write_text(DYING.replace('"1"', '"0"'))
+    monkeypatch.chdir(tmp_path)
+    options = [*RUN, "--model", "dying_first:net", "--epochs", "6", "--checkpoint-seconds", "0"]
+    assert train(data, tmp_path / "whole", *options) == 0
+    assert train(data, tmp_path / "run", *options, "--survive") == 0
+    said = capfd.readouterr()
+    assert "1 of 3 processes lost" in said.out
+    assert "done before" in said.out
+    assert "restart" not in said.err
+    assert_same_result(tmp_path / "whole", tmp_path / "run")
+
+
+def test_the_watchdog_kills_who_is_frozen_and_not_who_sleeps():
+    program = "import os, time\nfrom anabranch.system.watchdog import watched\nwith watched(): "
+    bodies = f"os.kill(os.getpid(), {signal.SIGSTOP:d})", f"time.sleep({watchdog.SILENT_SECONDS + 1.5})"
+    started = [subprocess.Popen([sys.executable, "-c", program + body]) for body in bodies]
+    assert [process.wait() for process in started] == [-signal.SIGKILL, 0]
+
+
+def test_a_death_that_comes_again_ends_the_restarts(capfd):
+    def start(_):
+        raise RunLost("rank 1", "rank 1 is lost", None)
+
+    with pytest.raises(RunLost):
+        restarting(start, ["train"], 100)
+    assert capfd.readouterr().err.count("of 100") == 2
+
+
+@pytest.mark.parametrize(
+    ("options", "words"),
+    [
+        ("--processes 2 --strategy hogwild", "need a process each"),
+        ("--processes 2 --strategy downpour --server window", "need a process each"),
+        ("--processes 5", "give at most 4"),
+        ("--processes 0", "1 or more"),
+        ("--processes 2 --world simulated", "is one process"),
+        ("--survive --strategy downpour", "for strategies in step"),
+    ],
+)
+def test_what_cannot_be_is_refused(options, words, capfd):
+    assert words in sentence(capfd, 2, "train", "--workers", "4", *options.split())
