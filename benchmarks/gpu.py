@@ -23,8 +23,8 @@ from torch.nn import functional as F
 from torch.utils.benchmark import Timer
 
 import anabranch
+from anabranch.experiments.papers.douillard.decoder import BYTES, Decoder, cross_entropy
 from anabranch.objectives.numerics import Numerics
-from harness.decoder import BYTES, Decoder, cross_entropy
 from harness.networks import BATCH, MOMENTUM, build
 
 ROOT = Path(__file__).parent.parent

@@ -36,12 +36,12 @@ from torch import Tensor
 import anabranch
 from anabranch.cluster import Cluster, Link, load_cluster
 from anabranch.comm.abilities import VirtualTime, virtual_time
+from anabranch.experiments.papers.douillard.decoder import Decoder, cross_entropy
+from anabranch.experiments.papers.douillard.text import Windows, sources, spread
 from anabranch.strategies import Hosting
 from anabranch.strategies.catalogue import find, strategy
 from anabranch.system.cores import cores
 from harness import report
-from harness.decoder import Decoder, cross_entropy
-from harness.text import Windows, sources, spread
 
 CLUSTER, PAYLOAD = "ethernet-1g", 0.936  # of a wire's bits those that are not TCP's, as that cluster has it
 TUNED = (0.5, 1.0, 2.0)  # times the rate that a strategy has
@@ -75,6 +75,8 @@ CONTESTANTS = (
     Contestant("averaging int8", "averaging", EVERY | {"compress": "int8"}, 1.2e-3),
     Contestant("post-local", "post-local", EVERY, 1.2e-3),
     Contestant("diloco", "diloco", EVERY, 1.2e-3),
+    Contestant("streaming-diloco", "streaming-diloco", EVERY, 1.2e-3),
+    Contestant("allreduce powersgd", "allreduce", {"compress": "powersgd:2"}, 1.2e-3),
     Contestant("bmuf", "bmuf", EVERY, 1.2e-3),
     Contestant("downpour", "downpour", {"hosting": Hosting("ranks", 1)}, 1.2e-3),
 )

@@ -33,19 +33,26 @@ if TYPE_CHECKING:
     from anabranch.strategies import ADMM as ADMM
     from anabranch.strategies import BMUF as BMUF
     from anabranch.strategies import Allreduce as Allreduce
+    from anabranch.strategies import AsyncLocal as AsyncLocal
     from anabranch.strategies import Averaging as Averaging
+    from anabranch.strategies import DecoupledDiLoCo as DecoupledDiLoCo
+    from anabranch.strategies import DeMo as DeMo
     from anabranch.strategies import DiLoCo as DiLoCo
     from anabranch.strategies import Downpour as Downpour
     from anabranch.strategies import Elastic as Elastic
     from anabranch.strategies import ElasticSync as ElasticSync
     from anabranch.strategies import FetchAdd as FetchAdd
     from anabranch.strategies import FetchPut as FetchPut
+    from anabranch.strategies import Gossip as Gossip
     from anabranch.strategies import Hogwild as Hogwild
     from anabranch.strategies import PostLocal as PostLocal
     from anabranch.strategies import ProjectAdam as ProjectAdam
     from anabranch.strategies import SampledAveraging as SampledAveraging
     from anabranch.strategies import Sandblaster as Sandblaster
+    from anabranch.strategies import SignSGD as SignSGD
+    from anabranch.strategies import SlowMo as SlowMo
     from anabranch.strategies import Strategy as Strategy
+    from anabranch.strategies import StreamingDiLoCo as StreamingDiLoCo
     from anabranch.strategies import Task as Task
     from anabranch.types import Batch as Batch
     from anabranch.types import Step as Step
@@ -54,6 +61,7 @@ __version__ = "0.1.0"
 
 _STRATEGIES = (
     *("ADMM", "Allreduce", "Averaging", "BMUF", "DiLoCo", "Downpour", "Elastic", "ElasticSync", "FetchAdd", "FetchPut"),
+    *("AsyncLocal", "DeMo", "DecoupledDiLoCo", "Gossip", "SignSGD", "SlowMo", "StreamingDiLoCo"),
     *("Hogwild", "PostLocal", "ProjectAdam", "SampledAveraging", "Sandblaster", "Strategy", "Task"),
 )
 _PUBLIC = {

@@ -19,6 +19,7 @@ Y = (X[:, 0] * 3).long()
 CASES = {name: {"strategy": name} for name in (*SELF_CONTAINED, "sampled-averaging", "admm")} | {
     "overlap": {"strategy": anabranch.Allreduce(Rule(), overlap=True, compress="int8")},
     "vectors": {"strategy": anabranch.Allreduce(Rule(), push="vectors")},
+    "powersgd": {"strategy": anabranch.Allreduce(Rule(), compress="powersgd:1")},
     "split": {"split": 2},
 }
 

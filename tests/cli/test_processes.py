@@ -19,7 +19,7 @@ from anabranch.cli.restarting import restarting
 from anabranch.errors import RunLost
 from anabranch.records import polling
 from anabranch.records.journal import RunJournal
-from anabranch.strategies.catalogue import SELF_CONTAINED
+from anabranch.strategies.catalogue import CATALOGUE, SELF_CONTAINED
 from anabranch.system import watchdog
 
 pytestmark = pytest.mark.usefixtures("warm_python")
@@ -61,7 +61,7 @@ def test_carried_workers_conform_and_learn_as_simulated_ones(tmp_path):
 @pytest.mark.parametrize(
     ("options", "steps"),
     [
-        *((f"--strategy {name}" + " --every 3" * (name != "allreduce"), 5) for name in SELF_CONTAINED),
+        *((f"--strategy {name}" + " --every 3" * ("every" in CATALOGUE[name].takes), 5) for name in SELF_CONTAINED),
         ("--persistent --centred", 1),
         ("--strategy allreduce --compress int8 --optimizer adam", 2),
         ("--model dbn:16-8 --split 2 --persistent", 6),

@@ -8,6 +8,7 @@ from markdown_pages import read, texts
 from running import Ran
 
 from anabranch.strategies import CATALOGUE
+from anabranch.strategies.catalogue import SELF_CONTAINED
 
 PAGE = "docs/asynchronous.md"
 (PROGRAM,) = texts(PAGE, "python")
@@ -21,8 +22,7 @@ def test_its_commands_leave_results(ran: Ran) -> None:
 
 
 def test_it_names_every_strategy_of_the_kind() -> None:
-    in_step = {"allreduce", "averaging", "bmuf", "diloco", "post-local", "sampled-averaging", "admm"}
-    for name in set(CATALOGUE) - in_step:
+    for name in set(CATALOGUE) - {*SELF_CONTAINED, "sampled-averaging", "admm"}:
         assert f"`{name}`" in read(PAGE)
 
 

@@ -24,22 +24,14 @@ from anabranch.strategies import (
     TaskState,
     strategy,
 )
-from anabranch.strategies.catalogue import Options
+from anabranch.strategies.catalogue import SELF_CONTAINED, Options
 from anabranch.testing import check_strategy
 from anabranch.testing.own_pace import CHECKS
 from anabranch.testing.tasks import TrafficJournal, classifier, pcd, quadratic, rbm, train
 
 RULE = Rule("sgd", learning_rate=0.1)
 WINDOW, RANKS, HASHED = Hosting(), Hosting("ranks", 1), Hosting("ranks", 2, "hashed")
-IN_STEP = (
-    "allreduce",
-    "averaging",
-    "bmuf",
-    "diloco",
-    "easgd-sync",
-    "post-local",
-    "sampled-averaging",
-)  # test_contract.py
+IN_STEP = (*SELF_CONTAINED, "sampled-averaging")  # test_contract.py
 OWN_PACE = ("downpour", "easgd", "fetch-add", "fetch-put")
 CASES = [(name, hosting) for name in OWN_PACE for hosting in (WINDOW, RANKS, HASHED)]
 CASES += [("hogwild", None), ("project-adam", RANKS), ("project-adam", HASHED)]
@@ -59,7 +51,8 @@ def servers(case: Case) -> int:
 
 
 def test_every_catalogued_strategy_is_under_a_contract() -> None:
-    assert {*IN_STEP, "admm", "hogwild", "project-adam", "sandblaster", *OWN_PACE} == set(CATALOGUE)
+    synced = "async-local", "decoupled-diloco"  # test_far_apart.py
+    assert {*IN_STEP, *synced, "admm", "hogwild", "project-adam", "sandblaster", *OWN_PACE} == set(CATALOGUE)
 
 
 @pytest.mark.parametrize("check", CHECKS)

@@ -33,12 +33,18 @@ CASES: list[tuple[str, int | None]] = [
     ("post-local", None),
     ("post-local", 3),
     ("sampled-averaging", None),
+    ("streaming-diloco", 9),
+    ("slowmo", 5),
+    ("gossip", None),
+    ("signsgd", None),
+    ("demo", None),
 ]
 
 
 def build(case: tuple[str, int | None], rule: Rule = RULE) -> Strategy:
     name, every = case
-    return strategy(name, rule, Options(every))
+    # The rules have a momentum already; a second one would keep steps of one length swinging.
+    return strategy(name, rule, Options(every, local_momentum=0.3 if name == "signsgd" else None))
 
 
 @pytest.mark.parametrize("check", [name for name in CHECKS if name != "resumes"])
@@ -68,7 +74,7 @@ def test_unknown_strategies_suggest_the_nearest() -> None:
 
 def test_options_of_another_strategy_are_refused() -> None:
     with pytest.raises(
-        UsageError, match="--every 3 does not go with --strategy allreduce: it goes with averaging, bmuf, d"
+        UsageError, match="--every 3 does not go with --strategy allreduce: it goes with async-local, averaging"
     ):
         strategy("allreduce", RULE, Options(3))
     with pytest.raises(UsageError, match="--fetch-every 2 does not go with --strategy easgd: it goes with downpour"):
@@ -76,7 +82,7 @@ def test_options_of_another_strategy_are_refused() -> None:
     with pytest.raises(UsageError, match="--overlap does not go with --strategy hogwild"):
         strategy("hogwild", Rule(), Options(overlap=True))
     with pytest.raises(
-        UsageError, match="--server ranks:2 does not go with --strategy averaging: it goes with downpour"
+        UsageError, match="--server ranks:2 does not go with --strategy averaging: it goes with async-lo"
     ):
         strategy("averaging", RULE, Options(hosting=Hosting("ranks", 2)))
     with pytest.raises(UsageError, match="--every must be 1 or more, not 0"):

@@ -53,7 +53,7 @@ class SimulateArguments(Arguments):
 
     cluster: Annotated[str, tyro.conf.arg(metavar="NAME|FILE.toml")] = "ethernet-25g"
     """Where it runs: laptop, ethernet-1g, ethernet-25g, infiniband-hdr, padova-2012, ccr-2014, mixed-speeds,
-    distbelief-2012, cots-2013, distant-1g, or a file, as `anabranch calibrate` writes it."""
+    distbelief-2012, cots-2013, distant-1g, sites-1g, or a file, as `anabranch calibrate` writes it."""
     tasks_per_node: Annotated[int | None, tyro.conf.arg(metavar="INT")] = None
     """Workers on each node; as many as it has cores unless given."""
     timing_only: bool = False

@@ -55,7 +55,8 @@ class Arguments:
     """All options of `anabranch reproduce`."""
 
     paper: tyro.conf.Positional[Annotated[str, tyro.conf.arg(metavar="PAPER")]]
-    """degrazia2012, ma2014, alowaisheq2015, dean2012, coates2013, dziwulski2016, chilimbi2014 or melchior2016."""
+    """degrazia2012, ma2014, alowaisheq2015, dean2012, coates2013, dziwulski2016, chilimbi2014, melchior2016,
+    douillard2025 or douillard2026."""
     quick: bool = False
     """A shorter form, of minutes; it says what it leaves out."""
     repeats: Annotated[

@@ -2,7 +2,7 @@
 
 from bisect import bisect_left
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from anabranch.cluster.description import AugmentationSpeed, LoadKind, Nodes, Speed
 from anabranch.errors import UsageError
@@ -21,6 +21,7 @@ class Load:
         buffers: bytes of the model's running statistics and the like, which go with what is pushed to a server.
         matrices: whose gradients can travel as vectors: where each begins in the flat weights, its rows and columns,
             and how many vectors an example has.
+        shapes: of the parameters, for what compresses them as matrices.
     """
 
     kind: LoadKind
@@ -29,6 +30,7 @@ class Load:
     activities: int
     buffers: int = 0
     matrices: tuple[tuple[int, int, int, int], ...] = ()
+    shapes: tuple[tuple[int, ...], ...] = field(default=(), compare=False)
 
 
 def step_seconds(compute: Sequence[Speed], load: Load, batch: int, precision: Precision, *, fused: bool) -> float:

@@ -8,7 +8,7 @@ from anabranch.cluster import checks
 from anabranch.errors import UsageError
 
 Law = Literal["constant", "log-normal", "slow-node", "pauses"]
-FailureKind = Literal["die", "hang", "slow", "lose"]
+FailureKind = Literal["die", "hang", "slow", "lose", "leave"]
 
 _LAW_OPTIONS: dict[Law, tuple[str, ...]] = {
     "constant": ("factor", "ranks", "nodes"),
@@ -21,6 +21,7 @@ _FAILURE_OPTIONS: dict[FailureKind, tuple[str, ...]] = {
     "hang": ("rank", "at", "mean"),
     "slow": ("rank", "at", "mean", "factor", "seconds"),
     "lose": ("rank", "at", "mean", "times"),
+    "leave": ("rank", "at", "mean", "seconds"),
 }
 
 
@@ -80,11 +81,12 @@ class Failure:
     Attributes:
         kind: die: the process ends. hang: it stops, and is killed when a supervisor notices. slow: it computes by
             `factor` more slowly for `seconds`. lose: the next message that it sends is lost, `times` times in a row.
+            leave: it computes nothing for `seconds`; with `mean`, for a random time that is so long on average.
         rank: whom; None: every worker, each at its own random time. One that a run has not got is left alone.
         at: seconds; None: at a random time, after `mean` seconds on average (exponential).
         mean: seconds.
         factor: 1 or more.
-        seconds: how long it is slow; infinity: to the end.
+        seconds: how long it is slow, or away; infinity: to the end.
         times: 1 or more; see `Network.retries`.
 
     Raises:
@@ -114,6 +116,8 @@ class Failure:
         checks.places(f"the failures '{self.kind}'", () if self.rank is None else (self.rank,))
         checks.factor(f"the factor of a failure '{self.kind}'", self.factor, 1.0)
         checks.positive("how long a worker is slow (seconds)", self.seconds, "s")
+        if self.kind == "leave" and self.seconds == math.inf:
+            raise UsageError("a failure 'leave' has no end: give the seconds until the return, or the kind 'die'.")
         checks.at_least("how often a message is lost in a row (times)", self.times, 1)
 
 

@@ -1,5 +1,6 @@
 """From the failures of a cluster's file to what befalls each worker, at which virtual second."""
 
+import math
 from collections.abc import Iterator
 
 from anabranch.cluster.description import Cluster
@@ -7,7 +8,7 @@ from anabranch.cluster.disturbances import Failure
 from anabranch.comm.failures import Fate
 from anabranch.seeding import numpy_generator
 
-_STREAM = int.from_bytes(b"failure")
+_STREAM, _ABSENT = int.from_bytes(b"failure"), int.from_bytes(b"absent")
 Spell = tuple[float, float, float]
 """From when until when, in seconds, and by which factor a worker computes more slowly."""
 
@@ -38,6 +39,19 @@ def slow_spells(cluster: Cluster, workers: int, rank: int) -> list[Spell]:
     """When the worker `rank` computes more slowly."""
     found = _occurring(cluster, workers, only=rank)
     return [(at, at + failure.seconds, failure.factor) for failure, _, at in found if failure.kind == "slow"]
+
+
+def absences(cluster: Cluster, workers: int, rank: int, checkpoints: float) -> list[Spell]:
+    """When the worker `rank` brings nothing forward: it is away, or repeats what was done since the last checkpoint.
+
+    These come every so many seconds; 0 where the others go on, so that nothing is repeated.
+    """
+    found, chance = [], numpy_generator(_ABSENT, cluster.seed, rank)
+    for failure, _, at in _occurring(cluster, workers, only=rank):
+        if failure.kind == "leave":
+            away = failure.seconds if failure.mean is None else float(chance.exponential(failure.seconds))
+            found.append((at, at + away + (at % checkpoints if checkpoints else 0.0), math.inf))
+    return found
 
 
 def _occurring(cluster: Cluster, workers: int, only: int | None = None) -> Iterator[tuple[Failure, int, float]]:

@@ -8,7 +8,7 @@ import numpy as np
 from anabranch.cluster.compute import slowdown
 from anabranch.cluster.description import Cluster
 from anabranch.cluster.disturbances import Straggling
-from anabranch.cluster.fate import slow_spells
+from anabranch.cluster.fate import absences, slow_spells
 from anabranch.cluster.placement import Placement
 from anabranch.seeding import numpy_generator
 
@@ -23,9 +23,17 @@ class Pace:
         placement: who sits where.
         rank: which worker.
         busy: ranks that compute at the same time, of which those on its node slow it down; all unless given.
+        checkpoints: as of `absences`.
     """
 
-    def __init__(self, cluster: Cluster, placement: Placement, rank: int, busy: Sequence[int] | None = None) -> None:
+    def __init__(
+        self,
+        cluster: Cluster,
+        placement: Placement,
+        rank: int,
+        busy: Sequence[int] | None = None,
+        checkpoints: float = 0.0,
+    ) -> None:
         node = placement.node(rank)
         beside = placement.on_node(rank) if busy is None else sum(placement.node(other) == node for other in busy)
         laws = [law for law in cluster.stragglers if law.concerns(rank, node)]
@@ -35,6 +43,7 @@ class Pace:
         self._pauses = [law for law in laws if law.law == "pauses"]
         self._next: list[float] = []
         self._spells = slow_spells(cluster, placement.workers, rank)
+        self._spells += absences(cluster, placement.workers, rank, checkpoints) if cluster.failures else []
         self._seed, self._rank = cluster.seed, rank
         self._chance = np.random.default_rng(0)
         self.start(0, 0.0)

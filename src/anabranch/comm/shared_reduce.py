@@ -50,7 +50,7 @@ class SharedReducer:
         # Network namespaces stand for hosts where slow networks are studied: their wire must not be bypassed.
         networks = torch.empty(comm.size, dtype=torch.int64)
         comm.allgather(torch.tensor([_NETWORK.stat().st_ino if _NETWORK.exists() else 0]), networks)
-        if len(networks.unique()) > 1:
+        if len(set(networks.tolist())) > 1:
             return None
         row = min(_ROW, _ALL // comm.size) // mmap.PAGESIZE * mmap.PAGESIZE
         try:

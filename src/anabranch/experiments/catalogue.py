@@ -6,6 +6,7 @@ from anabranch.experiments.papers.chilimbi2014 import Chilimbi2014
 from anabranch.experiments.papers.coates2013 import Coates2013
 from anabranch.experiments.papers.dean2012.experiment import Dean2012
 from anabranch.experiments.papers.degrazia2012.experiment import DeGrazia2012
+from anabranch.experiments.papers.douillard.experiment import Douillard2025, Douillard2026
 from anabranch.experiments.papers.dziwulski2016 import Dziwulski2016
 from anabranch.experiments.papers.ma2014.experiment import Ma2014
 from anabranch.experiments.papers.melchior2016 import Melchior2016
@@ -19,4 +20,6 @@ PAPERS: dict[str, Paper] = {
     "dziwulski2016": Dziwulski2016(),
     "chilimbi2014": Chilimbi2014(),
     "melchior2016": Melchior2016(),
+    "douillard2025": Douillard2025(),
+    "douillard2026": Douillard2026(),
 }

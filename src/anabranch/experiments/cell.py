@@ -10,7 +10,7 @@ from typing import Any, get_args
 
 from anabranch.data import Note
 from anabranch.errors import AnabranchError, CheckpointError, DivergedError, Interrupted, UsageError
-from anabranch.experiments.processes import CellProcess
+from anabranch.experiments.processes import MODULE, CellProcess
 from anabranch.objectives import Precision
 from anabranch.records.folder import RunFolder, saved_config
 from anabranch.records.reading import read_record
@@ -46,6 +46,8 @@ class Cell:
 
     def with_words(self, more: Sequence[str]) -> str:
         """The same with `more` words, for all that `start` takes them for."""
+        if self.arguments[0] == MODULE:
+            return shlex.join(["python", *self.arguments, "--out", self.name])
         return shlex.join(["anabranch", *self.arguments, *(() if self.arguments[0] == "split" else more)])
 
 
@@ -117,7 +119,7 @@ def start(cell: Cell, folder: Path, more: Sequence[str] = ()) -> CellProcess:
     run = place / "run"
     goes_on = cell.arguments[0] == "train" and (run / "config.toml").exists()
     # Resumed with all its options, so that a run with others is refused.
-    more = () if cell.arguments[0] == "split" else more  # which trains nothing
+    more = () if cell.arguments[0] in ("split", MODULE) else more  # which read no data
     return CellProcess([*cell.arguments, *more, "--resume" if goes_on else "--out", str(run)], place / SAID)
 
 

@@ -18,6 +18,9 @@ from anabranch.report.wanted import PAGES
 ONE_CORE = dict.fromkeys(("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS"), "1")
 """For each: matrix products of several processes would else fight for all cores."""
 
+MODULE = "-m"
+"""As the first of a cell's arguments: the second names a module that runs in place of `anabranch`."""
+
 PRELOADED = "anabranch.cli.preloaded"
 """By its name, as `python -m anabranch` would be: an experiment is above the commands, and imports none."""
 
@@ -119,8 +122,8 @@ def _run(arguments: list[str], environment: dict[str, str], here: Path, said: Pa
     for target, source in ((0, null), (1, null), (2, os.open(said, os.O_CREAT | os.O_WRONLY | os.O_TRUNC, 0o666))):
         os.dup2(source, target)
     threading.Thread(target=_end_with, args=(parent,), daemon=True).start()
-    sys.argv = ["anabranch", *arguments]
-    runpy.run_module("anabranch", run_name="__main__")
+    sys.argv = arguments[1:] if arguments[0] == MODULE else ["anabranch", *arguments]
+    runpy.run_module(sys.argv[0], run_name="__main__")
 
 
 def _end_with(parent: Connection) -> None:

@@ -3,6 +3,7 @@
 import sys
 from collections.abc import Iterator
 from itertools import chain
+from types import SimpleNamespace
 from typing import Any, cast
 
 import torch
@@ -48,7 +49,16 @@ class OwnLoop(Objective):
     @property
     def worth(self) -> float:
         """As `FlatOptimizer`'s."""
-        return float(self._optimizer.param_groups[0]["lr"]) if isinstance(self._optimizer, SGD) else 1.0
+        return self.learning_rate if isinstance(self._optimizer, SGD) else 1.0
+
+    @property
+    def learning_rate(self) -> float:
+        """Of the first group of parameters."""
+        return float(self._optimizer.param_groups[0]["lr"])
+
+    def shapes(self) -> list[torch.Size]:
+        """Of the parameters."""
+        return [p.shape for p in self._parameters]
 
     def check_in_place(self) -> None:
         """Refuse to go on with weights that are no longer those which the loop trains.
@@ -103,7 +113,7 @@ class OwnTask(Task):
     """Has a minibatch for every step of the loop, until that is `finishing`."""
 
     def __init__(self, loop: OwnLoop, steps_per_epoch: int | None, restored: TaskState) -> None:
-        super().__init__(loop, cast(Shard, None), FixedEpochs(sys.maxsize), restored=restored)
+        super().__init__(loop, cast(Shard, SimpleNamespace(seed=0)), FixedEpochs(sys.maxsize), restored=restored)
         self._loop, self._length = loop, steps_per_epoch or sys.maxsize
         self.finishing = self._checked = False
 
@@ -116,7 +126,7 @@ class OwnTask(Task):
         """The loop's own for its weights; `rule` for others, as an outer optimizer has them."""
         return cast(FlatOptimizer, self._loop) if weights is self._loop.weights else super().optimizer(rule, weights)
 
-    def epochs(self, comm: Communicator) -> Iterator[Iterator[Batch]]:  # noqa: ARG002 - the loop decides when to end
+    def epochs(self, comm: Communicator, *, stepwise: bool = False) -> Iterator[Iterator[Batch]]:  # noqa: ARG002
         """As `Task`'s."""
         if self.steps % self._length:
             yield self._rest_of_epoch()

@@ -42,6 +42,7 @@ def fit(
     workers: int = 1,
     world: World = "auto",
     partitioned: bool = False,
+    deal: str = "shuffled",
     cluster: Cluster | str | Path | None = None,
     epochs: int = 20,
     batch_size: int | None = None,
@@ -130,6 +131,7 @@ def fit(
         world: auto: the program's own group of torch.distributed, or the ranks of mpirun, srun or torchrun, where
             every rank must call this; else single for one worker, else simulated. These two never join anybody.
         partitioned: each rank brings its own part of the data; else all bring the whole, which is dealt out.
+        deal: how: "shuffled", or by class, as `--deal`.
         cluster: its name or file, or an `anabranch.cluster.Cluster`, in whose virtual time simulated workers run
             (`anabranch simulate`).
         epochs: passes over the data. Of a DBN this and what follows are those of each layer; where there are labels its

@@ -24,6 +24,7 @@ from anabranch.fitting.own_loop import InStep, OwnLoop, OwnTask
 from anabranch.optim import DEFAULT_RULE
 from anabranch.options.config import World
 from anabranch.strategies import PostLocal, Strategy, TaskState, catalogue
+from anabranch.strategies.declaration import SIGNED_RULE
 from anabranch.system.started import on_its_own
 from anabranch.training.world import check_started, found_ranks, joins_nobody
 
@@ -46,7 +47,8 @@ def spread(
     Args:
         module: on its device, and of its dtype. Its parameters become views of one flat tensor.
         optimizer: any of torch's, also in the wrapper of Lightning or Accelerate.
-        strategy: allreduce, averaging, post-local, bmuf, diloco or easgd-sync; or an object, without an update rule.
+        strategy: one whose workers go in step, such as allreduce, diloco or gossip; or an object, without an update
+            rule.
         steps_per_epoch: for strategies that count in epochs: post-local, and those that are given no `every`.
         world: as for `anabranch.fit`; without other ranks there is one worker.
         options: of a named strategy, as of `anabranch train`: `every=100`, `compress="int8"`.
@@ -78,13 +80,17 @@ def _chosen(strategy: str | Strategy, options: Mapping[str, Any], steps_per_epoc
         if unknown := sorted(options.keys() - takes.keys()):
             raise UsageError(f"{strategy} has no option {unknown[0]}: it has {', '.join(takes)}.")
         strategy = catalogue.strategy(strategy, DEFAULT_RULE, options)
-    elif options or isinstance(strategy, type) or getattr(strategy, "rule", DEFAULT_RULE) != DEFAULT_RULE:
+    elif (
+        options
+        or isinstance(strategy, type)
+        or getattr(strategy, "rule", DEFAULT_RULE) not in (DEFAULT_RULE, SIGNED_RULE)
+    ):
         raise UsageError("give a strategy object its options, but no rule, which is your optimizer: DiLoCo(every=100).")
     within = getattr(strategy, "overlap", False) or getattr(strategy, "push", "gradients") != "gradients"
-    if within or not catalogue.is_self_contained(strategy):
+    if within or getattr(strategy, "take_part", 1) < 1 or not catalogue.is_self_contained(strategy):
         raise UsageError(
             f"this strategy needs the loop of anabranch.fit: here use one of {', '.join(catalogue.SELF_CONTAINED)}, "
-            "without balance, overlap or push."
+            "without balance, overlap, push or take_part."
         )
     if steps_per_epoch is not None and steps_per_epoch < 1:
         raise UsageError(f"steps_per_epoch is {steps_per_epoch}: it must be 1 or more.")

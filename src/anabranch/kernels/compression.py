@@ -117,3 +117,36 @@ def _count(sizes: Array, least: np.uint32) -> np.int32:
 def _number(magnitude: np.uint32) -> np.float32:
     """The float32 whose bits these are."""
     return np.uint32(magnitude).view(np.float32)
+
+
+GROUP = 256  # numbers of few bits that share a scale
+_LEVELS = np.array([0, 1 / 64, 1 / 32, 1 / 16, 1 / 8, 1 / 4, 1 / 2, 1], np.float32)
+_MIDDLES = (_LEVELS[1:] + _LEVELS[:-1]) / 2
+_VALUES = np.stack([_LEVELS, -_LEVELS], 1).ravel()  # by code: the level, then a bit for the sign
+_TOP = 14  # the code of 1, which a sign alone stands for
+
+
+@compiled
+def to_few_bits(x: Array, bits: int, scales: Array, codes: Array) -> None:
+    """Write `x` [n] to `scales` and to `codes`, which are 0, in 4 `bits` or in 1; it keeps what these leave out."""
+    for group in range(len(scales)):
+        part, total, largest = x[group * GROUP : (group + 1) * GROUP], np.float32(0), np.float32(0)
+        for i in range(len(part)):
+            total, largest = total + abs(part[i]), max(largest, abs(part[i]))
+        scales[group] = total / len(part) if bits == 1 or not total < np.inf else largest  # NaN must arrive
+        scale = scales[group]
+        for i in range(len(part)):
+            code, at = int(part[i] < 0), (group * GROUP + i) * bits
+            if bits > 1:
+                for level in range(7):
+                    code += 2 * (abs(part[i]) > scale * _MIDDLES[level])
+            codes[at >> 3] |= code << (at & 7)
+            part[i] -= scale * _VALUES[code | _TOP * (bits == 1)]
+
+
+@compiled
+def from_few_bits(out: Array, bits: int, scales: Array, codes: Array) -> None:
+    """`out` [n] becomes what `to_few_bits` has written."""
+    for i in range(len(out)):
+        code = codes[i * bits >> 3] >> (i * bits & 7) & ((1 << bits) - 1)
+        out[i] = scales[i // GROUP] * _VALUES[code | _TOP * (bits == 1)]

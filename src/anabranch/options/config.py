@@ -65,6 +65,10 @@ class DataOptions:
     subsample: Annotated[float | None, tyro.conf.arg(metavar="FRACTION")] = None
     """Train on such a part of the examples, for a first try.
     In `train`, --sample is the same unless the strategy has it."""
+    deal: Annotated[str, tyro.conf.arg(metavar="HOW")] = "shuffled"
+    """How workers get their examples: shuffled, or by class as in federated learning.
+    sorted, sorted:K: K runs of the sorted examples each. dirichlet:ALPHA: random shares; the smaller, the more
+    uneven."""
     header: Annotated[Header | None, tyro.conf.arg(metavar="{yes,no}")] = None
     """Whether a text table has a row of column names. By default this is detected."""
     test_fraction: float = 0.2

@@ -17,7 +17,7 @@ They are chosen together, by what is known before a run begins. `benchmarks/READ
   the draws keeps the paper's minibatch. The warm start of `sandblaster` has some hundred steps, with a little momentum.
 - Thousands of inputs that are all above 0 push every unit the same way, at the usual rate below 0 for good. So the rate
   falls with the squared length of their mean, if that is above 400 (28 x 28 digits have about 40).
-- adam, adamw and adagrad scale the step of each parameter by themselves, and have lower rates.
+- adam, adamw and adagrad scale the step of each parameter by themselves, and have lower rates. So do signs.
 - Gaussian units learn at a rate that falls with their inputs' variance, persistent chains at half the rate, without
   momentum: they must keep up with the weights (Tieleman 2008).
 - A DBN that learns in few steps begins with larger weights (0.1, as Hinton & Salakhutdinov 2006; 0.3 with persistent
@@ -32,7 +32,7 @@ from dataclasses import dataclass
 from anabranch.data import TODAY, Rules
 from anabranch.notices import notice
 from anabranch.optim import RuleName
-from anabranch.strategies.declaration import Entry
+from anabranch.strategies.declaration import SIGNED_RULE, Entry
 from anabranch.wording import counted
 
 LEAST_BATCH = 20  # over all workers: with smaller ones the usual rates leave many units dead or saturated
@@ -86,6 +86,8 @@ class StepRules:
         """The learning rate at the start, where the `usual` one is for sgd, whose `momentum` may be a high one."""
         high = rule == "sgd" and _MOMENTUM < momentum < 1  # what is out of range is refused by name, as what it is
         found = usual * (1 - momentum) / (1 - _MOMENTUM) if high else min(usual, _RATES.get(rule, usual))
+        if self.entry.signed:
+            found = min(found, SIGNED_RULE.learning_rate)
         if self.entry.steps == "late":
             found *= min(_PUNCTUAL, _LATE / self.workers)
         if rule == "sgd" and self.offset > _OFFSET:
@@ -96,14 +98,14 @@ class StepRules:
         """Of sgd."""
         if rule == "sgd" and self.entry.minimises:
             return _WARM_MOMENTUM
-        if rule != "sgd" or self.entry.steps in ("late", "otherwise"):
+        if rule != "sgd" or self.entry.signed or self.entry.steps in ("late", "otherwise"):
             return 0.0
         gained = (self.entry.gain or self.workers) if self.entry.steps == "in rounds" else 1
         return round(max(0.0, 1 - (1 - _MOMENTUM) * gained), 3)
 
     def clipping(self, batch: int) -> float | None:
         """The greatest norm of the gradient of so many examples."""
-        if not self.entry.ruled or self.entry.steps == "otherwise":
+        if not self.entry.ruled or self.entry.signed or self.entry.steps == "otherwise":
             return None
         steady = self.convolutional and batch >= USUAL_BATCH and self.entry.steps in ("together", "alone")
         return _CLIPPED_FILTERS if steady else _CLIPPED

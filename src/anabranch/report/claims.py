@@ -94,6 +94,16 @@ CLAIMS: dict[str, tuple[Claim, ...]] = {
         Claim("The parallel accuracy", "Table 1", near_in_points, "parallel"),
         Claim("The time that parallel training saves", "Table 2"),
     ),
+    "Douillard et al. 2025": (
+        Claim("The hours at 1 Gbit/s (our assumptions were chosen knowing the first)", "Table 1, hours"),
+        Claim("The traffic", "Table 1, terabits"),
+        Claim(
+            "A lower loss than data-parallel (on our tiny model)",
+            "Loss",
+            partial(ordered, "streaming", "data-parallel"),
+        ),
+    ),
+    "Douillard et al. 2026": (Claim("The goodput of 2 to 16 learners", "Table 1", near, "foretold"),),
     "Ma 2014": (
         Claim("The speed-ups on two nodes", "Table 1, speed-up"),
         Claim("The speed-ups with two tasks a node", "Table 2, speed-up"),

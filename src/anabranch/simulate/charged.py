@@ -130,6 +130,7 @@ class Uncomputed(Objective):
         buffers: bytes of the model's buffers.
         matrices: whose gradients can travel as vectors: see `Load`.
         vectors: the dtype of these.
+        shapes: of the parameters, if they are known.
     """
 
     def __init__(
@@ -139,7 +140,9 @@ class Uncomputed(Objective):
         buffers: int = 0,
         matrices: Sequence[tuple[int, int, int, int]] = (),
         vectors: torch.dtype = torch.float32,
+        shapes: Sequence[Sequence[int]] = (),
     ) -> None:
+        self._shapes = [torch.Size(shape) for shape in shapes]
         self._weights = torch.empty(parameters, dtype=dtype, device="meta")
         self._gradient = torch.empty_like(self._weights)
         self._matrices, self._vectors = matrices, vectors
@@ -167,6 +170,10 @@ class Uncomputed(Objective):
     def descend(self, batch: Batch, optimizer: FlatOptimizer, *, again: bool = False) -> float:  # noqa: ARG002
         """No loss."""
         return 0.0
+
+    def shapes(self) -> list[torch.Size] | None:
+        """As they were given."""
+        return self._shapes or None
 
     def is_finite(self) -> bool:
         """Nothing is there that could diverge."""

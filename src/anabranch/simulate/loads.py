@@ -54,7 +54,9 @@ def loads(run: ResolvedRun, model: nn.Module, network: nn.Module | None) -> dict
         names = [layer_name(number, rbm) for number, rbm in enumerate(model.layers)]
         found = {name: load_of(known[name].products, "contrastive") for name in names}
         for name, rbm in zip(names, model.layers, strict=True):
-            found[name] = replace(found[name], matrices=((0, *rbm.weight.shape, 2),))  # the units of both phases
+            both_phases = (0, *rbm.weight.shape, 2)
+            shapes = tuple(rbm.weight.shape), (rbm.visible,), (rbm.hidden,)
+            found[name] = replace(found[name], matrices=(both_phases,), shapes=shapes)
         if network is not None:
             found[FINE_TUNING] = _with_layers(load_of(known[FINE_TUNING].products, _kind(network)), network)
         return found
@@ -85,11 +87,13 @@ def counted(module: nn.Module, dataset: Dataset, loss: Loss | None = None) -> Lo
     flop, activities = counter.get_total_flops() // len(batch), 2 * units // len(batch)  # forward and back
     buffers = sum(buffer.nbytes for buffer in module.buffers())
     matrices = tuple((one.start, *one.shape, len(one.below) // len(batch)) for one in factors)
-    return Load("autograd", len(objective.weights), flop, activities, buffers, matrices)
+    return Load(
+        "autograd", len(objective.weights), flop, activities, buffers, matrices, tuple(objective.shapes() or ())
+    )
 
 
 def _with_layers(load: Load, network: nn.Module) -> Load:
-    layers = linear_layers(network).items()
+    layers, load = linear_layers(network).items(), replace(load, shapes=tuple(p.shape for p in network.parameters()))
     return replace(load, matrices=tuple((start, one.out_features, one.in_features, 1) for one, start in layers))
 
 

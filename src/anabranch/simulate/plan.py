@@ -39,6 +39,7 @@ def make_stage(run: ResolvedRun, cluster: Cluster, per_node: int | None) -> Stag
         run.span,
         run.data_servers,
         _augmenting(run, cluster),
+        0.0 if run.hosting else run.config.run.checkpoint_seconds,
     )
     if run.one_node and (used := stage.placement.nodes_used) > 1:
         raise UsageError(

@@ -40,6 +40,7 @@ class Stage:
         split: ranks of each worker, and of each server.
         data_servers: ranks that make minibatches for the workers; they come last, and take a core each.
         augmenting: seconds of an undisturbed core for changing so many pictures; None: nobody does, or it is free.
+        checkpoints: seconds between those from which workers in step begin again; 0 of others.
     """
 
     cluster: Cluster
@@ -52,6 +53,7 @@ class Stage:
     split: int = 1
     data_servers: int = 0
     augmenting: Callable[[int], float] | None = None
+    checkpoints: float = 0.0
 
     @property
     def ranks(self) -> int:
@@ -119,7 +121,9 @@ class Stage:
 
     def _pace(self, time: VirtualTime, name: str, busy: Sequence[int] | None) -> Pace:
         """A new one for the task so named, in which the ranks `busy` compute."""
-        pace = self._paces[time.world_rank] = Pace(self.cluster, self.placement, time.world_rank, busy)
+        pace = self._paces[time.world_rank] = Pace(
+            self.cluster, self.placement, time.world_rank, busy, self.checkpoints
+        )
         pace.start(derive_seed(self.seed, crc32(name.encode())), time.clock())  # for servers, which begin no epoch
         return pace
 

@@ -213,7 +213,7 @@ class Timing:
             uncomputed = uncomputed_part(run, timed.name, own)
         else:
             load, vectors = timed.load, pattern_dtype(run.numerics.precision)
-            uncomputed = Uncomputed(load.parameters, dtype, load.buffers, load.matrices, vectors)
+            uncomputed = Uncomputed(load.parameters, dtype, load.buffers, load.matrices, vectors, load.shapes)
         objective = self.stage.staged(uncomputed, timed.name, comm)
         task = Task(objective, shard, timed.stopping, seed=timed.seed(shard.rank), name=timed.name, monitor=keeper)
         carry_out(timed.strategy, task, comm, keeper)

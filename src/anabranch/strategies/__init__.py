@@ -2,14 +2,18 @@
 
 from anabranch.strategies.admm import ADMM
 from anabranch.strategies.allreduce import Allreduce
+from anabranch.strategies.async_local import AsyncLocal
 from anabranch.strategies.averaging import Averaging
 from anabranch.strategies.base import Staged, Strategy, as_it_is, carry_out
 from anabranch.strategies.bmuf import BMUF
 from anabranch.strategies.catalogue import CATALOGUE, strategy
+from anabranch.strategies.decoupled_diloco import DecoupledDiLoCo
+from anabranch.strategies.demo import DeMo
 from anabranch.strategies.diloco import DiLoCo
 from anabranch.strategies.downpour import Downpour
 from anabranch.strategies.elastic import Elastic, ElasticSync
 from anabranch.strategies.fetch_push import FetchAdd, FetchPut
+from anabranch.strategies.gossip import Gossip
 from anabranch.strategies.hogwild import Hogwild
 from anabranch.strategies.monitor import EpochReport, Journal, Monitor, Silent, TaskState, Throughput
 from anabranch.strategies.own_pace.hosting import Hosting
@@ -18,7 +22,10 @@ from anabranch.strategies.project_adam import ProjectAdam
 from anabranch.strategies.sampled_averaging import SampledAveraging
 from anabranch.strategies.sandblaster import Sandblaster
 from anabranch.strategies.shard import Shard
+from anabranch.strategies.signsgd import SignSGD
+from anabranch.strategies.slowmo import SlowMo
 from anabranch.strategies.stopping import Convergence, FixedEpochs, Patience, Stopping
+from anabranch.strategies.streaming_diloco import StreamingDiLoCo
 from anabranch.strategies.task import Task
 
 __all__ = [
@@ -26,8 +33,11 @@ __all__ = [
     "BMUF",
     "CATALOGUE",
     "Allreduce",
+    "AsyncLocal",
     "Averaging",
     "Convergence",
+    "DeMo",
+    "DecoupledDiLoCo",
     "DiLoCo",
     "Downpour",
     "Elastic",
@@ -36,6 +46,7 @@ __all__ = [
     "FetchAdd",
     "FetchPut",
     "FixedEpochs",
+    "Gossip",
     "Hogwild",
     "Hosting",
     "Journal",
@@ -46,10 +57,13 @@ __all__ = [
     "SampledAveraging",
     "Sandblaster",
     "Shard",
+    "SignSGD",
     "Silent",
+    "SlowMo",
     "Staged",
     "Stopping",
     "Strategy",
+    "StreamingDiLoCo",
     "Task",
     "TaskState",
     "Throughput",

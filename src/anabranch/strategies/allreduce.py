@@ -17,7 +17,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from anabranch.comm.base import Communicator
-from anabranch.comm.compression import check_compression
+from anabranch.comm.compression import check_compression, codec
 from anabranch.errors import UsageError, flag
 from anabranch.fields import option
 from anabranch.optim import DEFAULT_RULE, FlatOptimizer, Rule
@@ -41,7 +41,7 @@ class Allreduce:
     push: Push = option(GRADIENTS, PUSH)
 
     def __post_init__(self) -> None:
-        check_compression(self.compress)
+        (codec if self.overlap else check_compression)(self.compress)
         check_push(self.push, self.compress)
         if self.push != GRADIENTS and (self.balance or self.overlap):
             raise UsageError(

@@ -30,6 +30,13 @@ _CLASSES = (
     "sandblaster:Sandblaster",
     "admm:ADMM",
     "project_adam:ProjectAdam",
+    "streaming_diloco:StreamingDiLoCo",
+    "decoupled_diloco:DecoupledDiLoCo",
+    "async_local:AsyncLocal",
+    "slowmo:SlowMo",
+    "gossip:Gossip",
+    "signsgd:SignSGD",
+    "demo:DeMo",
 )
 """Module and class of every strategy, by name and not by import, so that each is one line. `--help` and `config.toml`
 have their options in this order: add a new one at the end."""
@@ -51,7 +58,10 @@ def _declared(path: str) -> Entry:
 
 CATALOGUE: dict[str, Entry] = {entry.name: entry for entry in map(_declared, _CLASSES)}
 
-SELF_CONTAINED = ("allreduce", "averaging", "post-local", "bmuf", "diloco", "easgd-sync")
+SELF_CONTAINED = (
+    *("allreduce", "averaging", "post-local", "bmuf", "diloco", "easgd-sync"),
+    *("streaming-diloco", "slowmo", "gossip", "signsgd", "demo"),
+)
 """Strategies whose workers go in step, and need nothing but their own minibatches, one after another."""
 
 _NAMED = Named("strategy", "class", "use a strategy of `anabranch train --help`, or a module in this folder.")

@@ -9,6 +9,7 @@ from anabranch.fields import Option, options_of
 from anabranch.optim import Rule
 from anabranch.strategies.base import Strategy
 
+SIGNED_RULE = Rule(learning_rate=0.001)
 S = TypeVar("S", bound=Strategy)
 Steps = Literal["together", "alone", "on springs", "in rounds", "late", "otherwise"]
 """How workers make steps, which tells how long these may be.
@@ -39,6 +40,7 @@ class Entry:
         steps: how its workers make them.
         gain: how many times an update counts in the end where it gains a momentum; None: as often as there are workers.
         overwrites: whether a worker's update takes the place of those that others have made meanwhile.
+        signed: whether every weight moves by the learning rate, whatever its gradient.
         name: on the command line.
         summary: what it does, in a line of `--help`.
         kind: the class that declares its options; None of a user's own.
@@ -58,6 +60,7 @@ class Entry:
     steps: Steps = "alone"
     gain: float | None = None
     overwrites: bool = False
+    signed: bool = False
     name: str = ""
     summary: str = ""
     kind: type[Strategy] | None = None
@@ -78,6 +81,7 @@ def declared(
     steps: Steps = "alone",
     gain: float | None = None,
     overwrites: bool = False,
+    signed: bool = False,
 ) -> Callable[[type[S]], type[S]]:
     """What a strategy of the catalogue says above its dataclass: see `Entry`.
 
@@ -103,6 +107,7 @@ def declared(
             steps=steps,
             gain=gain,
             overwrites=overwrites,
+            signed=signed,
             name=name,
             summary=summary,
             kind=kind,

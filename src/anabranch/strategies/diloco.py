@@ -25,7 +25,7 @@ from anabranch.comm.compression import check_compression
 from anabranch.fields import check_ranges, option
 from anabranch.optim import DEFAULT_RULE, Rule
 from anabranch.strategies.declaration import declared
-from anabranch.strategies.outer import train_in_rounds
+from anabranch.strategies.outer import momentum_option, nesterov, rate_option, train_in_rounds
 from anabranch.strategies.sending import compression
 from anabranch.strategies.task import Task
 from anabranch.types import Step
@@ -40,12 +40,8 @@ class DiLoCo:
 
     rule: Rule = option(DEFAULT_RULE, "the inner optimizer, of each replica", flag=None, paper="InnerOpt")
     every: int = option(500, "batches between two averages", least=1, paper="H")
-    outer_learning_rate: float = option(
-        0.7, "by which the averaged update is multiplied", above=0, paper="the rate of OuterOpt"
-    )
-    outer_momentum: float = option(
-        0.9, "momentum of the averaged updates", least=0, below=1, paper="Nesterov's, of OuterOpt"
-    )
+    outer_learning_rate: float = rate_option(0.7)
+    outer_momentum: float = momentum_option(0.9)
     compress: str = compression()
 
     def __post_init__(self) -> None:
@@ -54,5 +50,4 @@ class DiLoCo:
 
     def run(self, task: Task, comm: Communicator) -> Iterator[Step]:
         """Train replicas that meet rarely."""
-        outer = Rule("sgd", self.outer_learning_rate, self.outer_momentum, nesterov=True)
-        return train_in_rounds(task, comm, self.rule, outer, self.every, self.compress)
+        return train_in_rounds(task, comm, self.rule, nesterov(self), self.every, self.compress)

@@ -12,12 +12,14 @@ With W the common weights, and W_i those of replica i of N after a round that it
 """
 
 from collections.abc import Iterator
+from typing import Any, Protocol
 
 import torch
 from torch import Tensor
 
 from anabranch.comm.base import Communicator
 from anabranch.comm.compression import NONE
+from anabranch.fields import option
 from anabranch.optim import FlatOptimizer, Rule
 from anabranch.strategies.averaging import average_updates
 from anabranch.strategies.judged import mean_of
@@ -25,6 +27,33 @@ from anabranch.strategies.rounds import Rounds
 from anabranch.strategies.sending import Averager
 from anabranch.strategies.task import Task
 from anabranch.types import Step
+
+
+class Outer(Protocol):
+    """The options of a strategy with an outer optimizer."""
+
+    @property
+    def outer_learning_rate(self) -> float:
+        """η."""
+
+    @property
+    def outer_momentum(self) -> float:
+        """μ."""
+
+
+def rate_option(default: float, paper: str = "the rate of OuterOpt") -> Any:
+    """The field `outer_learning_rate`."""
+    return option(default, "by which the averaged update is multiplied", above=0, paper=paper)
+
+
+def momentum_option(default: float, paper: str = "Nesterov's, of OuterOpt") -> Any:
+    """The field `outer_momentum`."""
+    return option(default, "momentum of the averaged updates", least=0, below=1, paper=paper)
+
+
+def nesterov(options: Outer) -> Rule:
+    """The outer optimizer of DiLoCo's family."""
+    return Rule("sgd", options.outer_learning_rate, options.outer_momentum, nesterov=True)
 
 
 def train_in_rounds(

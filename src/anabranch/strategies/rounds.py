@@ -20,6 +20,8 @@ class Rounds:
         every: batches of a round, the same on every rank; None: an epoch.
         meet: brings all replicas together, and writes their weights.
         dealer: who deals out the examples, if that is not the task's shard.
+        takes_part: whether this replica learns in the round of a number.
+        descend: makes its step, if the objective's own will not do.
     """
 
     task: Task
@@ -27,6 +29,8 @@ class Rounds:
     every: int | None
     meet: Callable[[], None]
     dealer: Dealer | None = None
+    takes_part: Callable[[int], bool] | None = None
+    descend: Callable[[Batch], float] | None = None
 
     @property
     def under_way(self) -> bool:
@@ -35,15 +39,21 @@ class Rounds:
 
     def epoch(self, batches: Iterator[Batch]) -> Iterator[Step]:
         """Learn alone from the batches of one epoch, and meet wherever a round ends."""
-        alone = False  # whether the weights are as this replica's last step left them
+        task, alone = self.task, False  # whether the weights are as this replica's last step left them
         for batch in batches:
-            with self.dealer.computing(batch) if self.dealer else nullcontext():
-                loss = self.task.objective.descend(batch, self.optimizer, again=alone)
-            step, alone = self.task.step(loss, batch), True
-            if self.every is not None and (step.index + 1) % self.every == 0:
+            step = None
+            if self.takes_part and not self.takes_part(task.steps // self.every if self.every else task.epoch):
+                task.skip()
+            else:
+                with self.dealer.computing(batch) if self.dealer else nullcontext():
+                    own = self.descend
+                    loss = own(batch) if own else task.objective.descend(batch, self.optimizer, again=alone)
+                step, alone = task.step(loss, batch), True
+            if self.every is not None and task.steps % self.every == 0:
                 self.meet()
                 alone = False
-            yield step
+            if step:
+                yield step
         if self.every is None:
             self.meet()
 

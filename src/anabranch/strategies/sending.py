@@ -7,6 +7,9 @@ from torch import Tensor
 
 from anabranch.comm.base import Communicator
 from anabranch.comm.compression import NONE, GradualMean, codec
+from anabranch.comm.compression.codec import low_rank
+from anabranch.comm.compression.low_rank import LowRankMean
+from anabranch.errors import UsageError, flag
 from anabranch.fields import option
 from anabranch.server.vectors import GRADIENTS, Push
 from anabranch.strategies.balance import Dealer
@@ -21,19 +24,26 @@ PUSH = (
 """What the field `push` of a strategy is that sends gradients."""
 
 
-def compression() -> Any:
+def compression(default: str = NONE) -> Any:
     """The field `compress` of a strategy that sends gradients or updates."""
     return option(
-        NONE,
-        "send fewer bytes: half (bf16), a quarter (int8), or the largest numbers alone, a part F of all (topk:0.01); "
-        "what a message leaves out goes with the next one",
-        metavar="bf16|int8|topk:F",
+        default,
+        "send fewer bytes; what a message leaves out goes with the next one. Each with its part of the bytes, and the "
+        "weight updates that it costs: bf16 (1/2, 1), int8 (1/4, 1), fp4 (1/8, 13), 1bit (1/28, 9), topk:F (F, 5), "
+        "powersgd:R (R rows and columns of each matrix, 7)",
+        metavar="NAME",
     )
 
 
 def balancing() -> Any:
     """The field `balance` of a strategy whose workers wait for each other at every step, or often."""
     return option(False, "deal out the examples of a step by the workers' speed, so that a slow one holds nobody up")
+
+
+def check_undivided(comm: Communicator, what: str) -> None:
+    """Refuse a network that several ranks share, for `what` needs all of it."""
+    if getattr(comm, "over_parts", None):
+        raise UsageError(f"{what} needs each worker's whole network on one rank: leave {flag('split')} out.")
 
 
 class Averager:
@@ -65,13 +75,18 @@ class Averager:
     ) -> None:
         self._dealer = dealer
         self.size, self._comm, self._task, self._overlap = comm.size, comm, task, overlap
-        self._gradual: GradualMean | None = None
+        self._gradual: GradualMean | LowRankMean | None = None
         self._worth = torch.zeros(1, dtype=torch.float64)  # of what is sent; 0: nobody has said
-        if comm.size > 1 and (overlap or compress != NONE):
-            self._gradual = GradualMean(comm, task.objective.weights, codec(compress), task.objective.applied)
-            if len(self._gradual.error):
-                task.keep(name, self._gradual.error)
-                task.keep(f"worth of {name}", self._worth)
+        objective, w = task.objective, task.objective.weights
+        if comm.size > 1 and (rank := low_rank(compress)):
+            check_undivided(comm, compress)
+            self._gradual = LowRankMean(comm, w, objective.shapes() or [w.shape], rank, objective.applied)
+            task.keep(f"warm start of {name}", self._gradual.warm)
+        elif comm.size > 1 and (overlap or compress != NONE):
+            self._gradual = GradualMean(comm, w, codec(compress), objective.applied)
+        if self._gradual and len(self._gradual.error):
+            task.keep(name, self._gradual.error)
+            task.keep(f"worth of {name}", self._worth)
         self._factors = FactorMean(comm, task.objective, push) if comm.size > 1 and push != GRADIENTS else None
 
     def price(self, worth: float) -> None:
@@ -106,7 +121,7 @@ class Averager:
         elif self._factors:
             loss, g, factors = self._task.objective.gradient_and_factors(batch)
             self._factors(g, factors)
-        elif self._gradual and self._overlap:
+        elif isinstance(self._gradual, GradualMean) and self._overlap:
             loss, g = self._task.objective.gradient_in_parts(batch, self._gradual.ready)
             self._gradual.finish()
         else:

@@ -21,7 +21,7 @@ from anabranch.comm.tensors import share_tensors
 from anabranch.errors import DivergedError, Interrupted
 from anabranch.objectives.base import Objective
 from anabranch.optim import FlatOptimizer, Rule
-from anabranch.seeding import derive_seed
+from anabranch.seeding import derive_seed, generator
 from anabranch.strategies.judged import Judged, lent
 from anabranch.strategies.monitor import EpochReport, Heir, Monitor, Polling, Silent, TaskState, Throughput, Watch
 from anabranch.strategies.shard import Shard
@@ -30,6 +30,7 @@ from anabranch.strategies.tally import Tally
 from anabranch.types import Batch, Step
 
 _WITHIN = "within the epoch."
+_DRAWN = int.from_bytes(b"workers")
 _END = 2  # among wishes, above that for a checkpoint
 
 Measure = Callable[[], tuple[float, int]]
@@ -83,6 +84,7 @@ class Task:
         self._kept: dict[str, Tensor] = {}
         self._optimizers: list[FlatOptimizer] = []
         self._judged: Judged | None = None
+        self._settle: Callable[[], None] = lambda: None
         self._own_pace = False
         self._figures: dict[str, float] = {}
         self._told_to_end = self._restored.ended
@@ -136,6 +138,18 @@ class Task:
         For strategies whose workers differ then. It takes no virtual time.
         """
         self._judged = weights
+
+    def before_saving(self, settle: Callable[[], None]) -> None:
+        """Have `settle` called before the state is taken: for messages that are under way, and belong to it."""
+        self._settle = settle
+
+    def shuffled(self, n: int, number: int) -> list[int]:
+        """The random order of this `number` of 0 to n - 1, the same on every rank."""
+        return torch.randperm(n, generator=generator(_DRAWN, self.shard.seed, number)).tolist()
+
+    def skip(self) -> None:
+        """Let a step pass that this rank does not make."""
+        self._steps += 1
 
     def epochs(self, comm: Communicator, *, stepwise: bool = False) -> Iterator[Iterator[Batch]]:
         """The batches of one epoch after another, until all ranks agree to end.
@@ -355,6 +369,7 @@ class Task:
 
     def state(self) -> TaskState:
         """What a checkpoint holds of this rank."""
+        self._settle()
         tensors = dict(self._kept)
         for number, optimizer in enumerate(self._optimizers):
             tensors |= {f"optimizer.{number}.{name}": tensor for name, tensor in optimizer.state().items()}

@@ -34,7 +34,7 @@ def as_they_are(rows: Rows, comm: Communicator) -> Rows:  # noqa: ARG001
 
 def examples(run: ResolvedRun) -> Rows:
     """The training examples of `run`, as an epoch changes them."""
-    dataset = run.dataset
+    dataset = run.dealt or run.dataset
     if dataset.train.weights is not None:
         train = packed(dataset.train)
         dataset = replace(dataset, train=train, test=train, classes=0)  # whose labels are no longer classes

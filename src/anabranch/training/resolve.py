@@ -9,9 +9,11 @@ import torch
 from torch import nn
 from torch.nn.modules.batchnorm import _NormBase
 
-from anabranch.data import Dataset, Examples, check_sharding, check_unit_interval, smallest_batch
+from anabranch.data import Dataset, check_sharding, check_unit_interval, smallest_batch
 from anabranch.data.augmentation.rows import augmented
+from anabranch.data.dealing import SHUFFLED, arranged
 from anabranch.data.encoding import MOST_CATEGORIES
+from anabranch.data.lazy.asked import Asked
 from anabranch.data.magnitude import (
     offset_of,
     tell_absent_classes,
@@ -121,13 +123,28 @@ def resolve(
     if config.run.verbose and numerics.device.type == "cpu":
         display.say(f"matrix products: {numerics.products}")
     spare = cores > threads and config.parallel.world != "simulated"
-    return replace(run, config=config.changed(products=numerics.products), numerics=numerics, spare=spare)
+    return replace(
+        run, config=config.changed(products=numerics.products), numerics=numerics, spare=spare, dealt=_dealt(run)
+    )
+
+
+def _dealt(run: ResolvedRun) -> Dataset | None:
+    dataset, train, deal = run.dataset, run.dataset.train, run.config.data.deal
+    if deal == SHUFFLED:
+        return None
+    if isinstance(train, Asked) or train.labels is None or not dataset.classes or dataset.partitions:
+        raise UsageError(
+            f"{flag('deal')} {deal} needs all examples with their classes, in arrays or a file: leave it out."
+        )
+    if not run.training.entry.foreseen or run.config["balance"]:
+        raise UsageError(f"{flag('deal')} {deal} is for workers that keep to their own minibatches: leave it out.")
+    return replace(dataset, train=train.subset(arranged(train.labels, deal, run.workers, run.seed)))
 
 
 def _passes(run: ResolvedRun, network: nn.Module) -> set[str]:
     """Which of those that `warm_up` compiles the run needs."""
     train = run.dataset.train
-    reading = {"bytes"} if isinstance(train, Examples) and train.features.dtype == torch.uint8 else set()
+    reading = {"bytes"} if train.features.dtype == torch.uint8 else set()
     if run.numerics.device.type != "cpu":
         return reading
     if isinstance(network, DBN):

@@ -85,6 +85,7 @@ class ResolvedRun:
         training: of each layer of a DBN, or of the whole of another model.
         finetuning: of a DBN as a classifier, if it becomes one.
         spare: whether this process is one worker, with more cores than threads.
+        dealt: the data in the order that gives each worker its classes, unless they are dealt at random.
     """
 
     config: Config
@@ -96,6 +97,7 @@ class ResolvedRun:
     training: Phase[Pretraining] | Phase[Supervision]
     finetuning: Phase[Supervision] | None
     spare: bool = False
+    dealt: Dataset | None = None
 
     @property
     def model(self) -> ModelDescription:

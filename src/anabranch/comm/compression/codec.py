@@ -5,6 +5,8 @@
 | `Whole` | 4 | nothing |
 | `BFloat16` | 2 | digits beyond the third |
 | `Int8` | 1 | more than 1/254 of the largest among 1,024 neighbours (as Dettmers 2016 has blocks share a scale) |
+| `FewBits(4)` | 1/2 | all but the sign and the nearest of 7 powers of two, among 256 neighbours (E3M0) |
+| `FewBits(1)` | 1/8 | all but the sign, and the mean size of 256 neighbours (Karimireddy et al. 2019) |
 | `Largest` | 4 × their part | all but the largest of 65,536 neighbours (as in Aji & Heafield 2017) |
 
 Lost is what a message leaves out only for now: it is added to the next one (Seide et al. 2014, "1-bit stochastic
@@ -12,6 +14,7 @@ gradient descent"). Meta tensors have sizes and nothing to encode.
 """
 
 import math
+import re
 from dataclasses import dataclass
 from typing import ClassVar, Protocol
 
@@ -19,8 +22,19 @@ import torch
 from torch import Tensor
 
 from anabranch.errors import UsageError, flag
-from anabranch.kernels import Memory
-from anabranch.kernels.compression import BLOCK, REGION, from_int8, from_largest, to_bfloat16, to_int8, to_largest
+from anabranch.kernels import Array, Memory
+from anabranch.kernels.compression import (
+    BLOCK,
+    GROUP,
+    REGION,
+    from_few_bits,
+    from_int8,
+    from_largest,
+    to_bfloat16,
+    to_few_bits,
+    to_int8,
+    to_largest,
+)
 
 NONE = "none"
 _PART = 0.01  # of `topk` by itself
@@ -104,6 +118,36 @@ class Int8:
         if not out.is_meta:
             scales, steps = _scaled(message, len(out))
             from_int8(scales.numpy(), steps.numpy(), out.numpy())
+
+
+@dataclass(frozen=True)
+class FewBits:
+    """Every number in 4 `bits` or in 1, with a scale for its group."""
+
+    bits: int
+
+    @property
+    def effort(self) -> float:
+        """See `Codec`."""
+        return 9.0 if self.bits == 1 else 13.0
+
+    def size(self, count: int, dtype: torch.dtype) -> int:  # noqa: ARG002
+        """See `Codec`."""
+        return _rounded_up(4 * -(-count // GROUP) + -(-count * self.bits // 8))
+
+    def encode(self, x: Tensor, error: Tensor, message: Tensor) -> None:
+        """See `Codec`."""
+        if not x.is_meta:
+            to_few_bits(error.add_(x).numpy(), self.bits, *self._parts(message.zero_(), len(x)))
+
+    def decode(self, message: Tensor, out: Tensor) -> None:
+        """See `Codec`."""
+        if not out.is_meta:
+            from_few_bits(out.numpy(), self.bits, *self._parts(message, len(out)))
+
+    def _parts(self, message: Tensor, count: int) -> tuple[Array, Array]:
+        scales = 4 * -(-count // GROUP)
+        return message[:scales].view(torch.float32).numpy(), message[scales:].numpy()
 
 
 @dataclass(frozen=True)
@@ -206,6 +250,12 @@ def codec(name: str) -> Codec | None:
     """
     kind, given, part = name.partition(":")
     plain: dict[str, Codec | None] = {NONE: None, "bf16": BFloat16(), "int8": Int8()}
+    plain |= {"fp4": FewBits(4), "1bit": FewBits(1)}
+    if low_rank(name):
+        raise UsageError(
+            f"{flag('compress')} {name} needs all workers to meet twice, with whole matrices, which they do not here: "
+            "use fp4, 1bit or topk."
+        )
     if kind == "topk":
         return Largest(_read(part, name) if given else _PART)
     if name not in plain:
@@ -214,12 +264,19 @@ def codec(name: str) -> Codec | None:
 
 
 def check_compression(name: str) -> None:
-    """Refuse a name that `codec` does not know.
+    """Refuse a name that neither `codec` nor `low_rank` knows.
 
     Raises:
         UsageError: naming those that there are.
     """
-    codec(name)
+    if not low_rank(name):
+        codec(name)
+
+
+def low_rank(name: str) -> int:
+    """The rank of PowerSGD, which is no codec; 0 of other names."""
+    found = re.fullmatch(r"powersgd(?::([1-9][0-9]{0,5}))?", name)
+    return int(found[1] or 2) if found else 0
 
 
 def _read(part: str, name: str) -> float:
@@ -233,4 +290,6 @@ def _read(part: str, name: str) -> float:
 
 
 def _unknown(name: str) -> UsageError:
-    return UsageError(f"{flag('compress')} {name} is none of bf16, int8, topk:0.01 (a part of all) and none.")
+    return UsageError(
+        f"{flag('compress')} {name} is none of bf16, int8, fp4, 1bit, topk:0.01 (a part of all), powersgd:2 and none."
+    )

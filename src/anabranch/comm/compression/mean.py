@@ -65,10 +65,19 @@ class GradualMean:
             self._begun += 1
         self._advance()
 
-    def finish(self) -> None:
-        """Wait until all of the tensor, which is `ready`, is the mean."""
+    def begin(self, x: Tensor) -> None:
+        """Send all of `x` [P], and wait for nothing."""
+        for bucket in self._buckets:
+            bucket.begin(x, self.error)
+
+    def serve(self) -> None:
+        """Wait for the others' rows of this rank's chunks, and send their means."""
         for bucket in self._buckets:
             bucket.wait_for_rows()
+
+    def finish(self) -> None:
+        """Wait until all of the tensor, which is `ready` or was begun, is the mean."""
+        self.serve()
         for number, bucket in enumerate(self._buckets):
             bucket.wait_for_answers()
             self._missing[number] = bucket.stop - bucket.start

@@ -6,9 +6,11 @@ Memory is addressed by pointers, and nothing checks its bounds.
 from typing import Any
 
 from llvmlite import ir
-from numba import types
+from numba import extending, types
 from numba.core import cgutils
-from numba.extending import intrinsic, models, register_model
+from numba.extending import models, register_model
+
+intrinsic: Any = extending.intrinsic  # whose annotation keeps the first parameter, which callers do not give
 
 SQUARE = 8  # side of what `transpose` takes
 _FLOAT, _INT = ir.FloatType(), ir.IntType(32)
@@ -40,7 +42,7 @@ def load(_typing: Any, memory: Any, _at: Any, _count: Any, width: Any) -> Any:
     kind = Vector(width.literal_value)
 
     def code(_context: Any, b: Any, _signature: Any, args: Any) -> Any:
-        place, count, found = _place(b, *args[:2], kind.llvm), args[2], cgutils.alloca_once(b, kind.llvm)
+        place, count, found = _place(b, args[0], args[1], kind.llvm), args[2], cgutils.alloca_once(b, kind.llvm)
         with b.if_else(b.icmp_signed(">=", count, count.type(kind.llvm.count)), likely=True) as (whole, part):
             with whole:
                 b.store(b.load(place, align=4), found)
@@ -57,7 +59,7 @@ def store(_typing: Any, memory: Any, _at: Any, _count: Any, x: Any) -> Any:
     """Write up to `count` numbers of `x` from memory[at] on."""
 
     def code(_context: Any, b: Any, _signature: Any, args: Any) -> None:
-        place, count = _place(b, *args[:2], x.llvm), args[2]
+        place, count = _place(b, args[0], args[1], x.llvm), args[2]
         with b.if_else(b.icmp_signed(">=", count, count.type(x.llvm.count)), likely=True) as (whole, part):
             with whole:
                 b.store(args[3], place, align=4)
@@ -89,18 +91,19 @@ def transpose(_typing: Any, source: Any, _at: Any, _step: Any, target: Any, _to:
     """target[to + i · stride + j] = source[at + j · step + i], for i and j below `SQUARE`."""
 
     def code(_context: Any, b: Any, _signature: Any, args: Any) -> None:
-        def line(memory: Any, at: Any, step: Any, row: int, column: int, width: int) -> Any:
+        def line(matrix: Any, row: int, column: int, width: int) -> Any:
+            memory, at, step = matrix
             start = b.add(b.add(at, b.mul(step, step.type(row))), at.type(column))
             return _place(b, memory, start, ir.VectorType(_FLOAT, width))
 
         low, high = (0, 8, 1, 9, 4, 12, 5, 13), (2, 10, 3, 11, 6, 14, 7, 15)  # interleave within halves of a register
         for half in (0, 4):
-            parts = [b.load(line(*args[:3], row, half, 4), align=4) for row in range(SQUARE)]
+            parts = [b.load(line(args[:3], row, half, 4), align=4) for row in range(SQUARE)]
             rows = [b.shuffle_vector(parts[row], parts[row + 4], _numbers(range(8))) for row in range(4)]
             for _ in range(2):
                 rows = [b.shuffle_vector(rows[i], rows[i + 2], _numbers(how)) for i in (0, 1) for how in (low, high)]
             for number, row in enumerate(rows):
-                b.store(row, line(*args[3:], half + number, 0, SQUARE), align=4)
+                b.store(row, line(args[3:], half + number, 0, SQUARE), align=4)
 
     return types.void(source, types.intp, types.intp, target, types.intp, types.intp), code
 

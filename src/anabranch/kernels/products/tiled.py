@@ -9,8 +9,7 @@ on tiles, threads or the width of registers, nor on what is skipped, as long as 
 """
 
 import ctypes
-from collections.abc import Callable
-from functools import cache, partial
+from functools import cache
 from typing import Any
 
 import numpy as np
@@ -24,7 +23,7 @@ from anabranch.kernels.kernel import Array
 from anabranch.kernels.machine import callback
 from anabranch.kernels.products.simd import SQUARE, claim, floats, fma, load, prefetch, store, times, transpose
 
-Matrix = tuple[int, int, int]
+Matrix = tuple[Any, int, int]
 """The address of its first number, and the strides of its rows and columns."""
 
 _PANEL, _DEPTH = 64, 128  # columns and rows of a panel: 32 KiB
@@ -36,7 +35,7 @@ _TURNING = 0.15  # what transposing C costs, as such a share
 _SHARE = 2_000_000  # multiply-adds that are worth a thread
 _SAMPLES = 128
 
-_part: Callable[..., Any] = partial(register_jitable, error_model="numpy")
+_part = register_jitable(error_model="numpy")
 
 
 def multiply(a: Tensor, b: Tensor, out: Tensor, beta: float = 0.0) -> None:
@@ -101,7 +100,7 @@ def _work(job: Any) -> None:
             _slice(_at(a, i, k), _at(b, k, j), _at(c, i, j), sizes, kept, room, lists)
 
 
-@_part()
+@_part
 def _slice(a: Matrix, b: Matrix, c: Matrix, sizes: tuple[int, int, int], beta: Any, room: Array, lists: Array) -> None:
     """The product where the inner dimension is at most `_DEPTH`."""
     m, depth, n = sizes
@@ -131,7 +130,7 @@ def _slice(a: Matrix, b: Matrix, c: Matrix, sizes: tuple[int, int, int], beta: A
             _copy(_transposed(turned), _transposed(out), columns, m)
 
 
-@_part()
+@_part
 def _dense(a: Matrix, panel: Any, c: Matrix, m: int, depth: int, columns: int, beta: Any) -> None:
     """By tiles of six rows, which stay in registers; the last row stands in for those that are missing."""
     x, y, xs, ys = floats(a[0]), floats(c[0]), a[1], c[1]
@@ -158,7 +157,7 @@ def _dense(a: Matrix, panel: Any, c: Matrix, m: int, depth: int, columns: int, b
             store(y, i5 * ys + j, columns - j, y5)
 
 
-@_part()
+@_part
 def _list(a: Matrix, m: int, depth: int, lists: Array) -> None:
     """Write where each row's nonzeros end, and behind that pairs: the place in a panel, the value."""
     x, values, end = floats(a[0]), floats(lists.ctypes.data), m
@@ -170,7 +169,7 @@ def _list(a: Matrix, m: int, depth: int, lists: Array) -> None:
         lists[i] = end
 
 
-@_part()
+@_part
 def _sparse(lists: Array, panel: Any, c: Matrix, m: int, columns: int, beta: Any) -> None:
     y, values, at = floats(c[0]), floats(lists.ctypes.data), m
     for i in range(m):
@@ -182,7 +181,7 @@ def _sparse(lists: Array, panel: Any, c: Matrix, m: int, columns: int, beta: Any
         store(y, i * c[1], columns, row)
 
 
-@_part()
+@_part
 def _copy(source: Matrix, target: Matrix, rows: int, columns: int) -> None:
     """Into a matrix whose rows are contiguous."""
     x, y = floats(source[0]), floats(target[0])
@@ -200,7 +199,7 @@ def _copy(source: Matrix, target: Matrix, rows: int, columns: int) -> None:
             y[i * target[1] + j] = x[i * source[1] + j * source[2]]
 
 
-@_part()
+@_part
 def _density(a: Matrix, rows: int, columns: int) -> float:
     """The share of nonzeros on a lattice of the golden ratio."""
     x, found = floats(a[0]), 0
@@ -209,11 +208,11 @@ def _density(a: Matrix, rows: int, columns: int) -> float:
     return found / _SAMPLES
 
 
-@_part()
+@_part
 def _at(a: Matrix, row: int, column: int) -> Matrix:
     return a[0] + 4 * (row * a[1] + column * a[2]), a[1], a[2]
 
 
-@_part()
+@_part
 def _transposed(a: Matrix) -> Matrix:
     return a[0], a[2], a[1]

@@ -3,7 +3,7 @@
 from dataclasses import dataclass, fields
 from typing import Literal
 
-from anabranch.comm.compression import NONE, check_compression
+from anabranch.comm.compression import NONE, codec
 from anabranch.errors import UsageError, flag
 from anabranch.server.onesided import check_one_sided
 from anabranch.server.partition import Placing
@@ -77,7 +77,7 @@ class Hosting:
         Raises:
             UsageError: naming what to use instead.
         """
-        check_compression(compress)
+        codec(compress)
         check_push(push, compress)
         if self.kind != "ranks":
             check_one_sided(update)

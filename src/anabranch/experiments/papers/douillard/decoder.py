@@ -52,7 +52,7 @@ class Layer(nn.Module):
         q, k, v = joined.view(batch, time, 3, self.heads, -1).permute(2, 0, 3, 1, 4)
         heard = F.scaled_dot_product_attention(q, k, v, is_causal=True)
         stream = stream + self.attention_out(heard.transpose(1, 2).reshape(batch, time, width))
-        return stream + self.perceptron_out(F.gelu(self.perceptron_in(self.perceptron_norm(stream))))
+        return torch.add(stream, self.perceptron_out(F.gelu(self.perceptron_in(self.perceptron_norm(stream)))))
 
 
 def cross_entropy(logits: Tensor, following: Tensor) -> Tensor:

@@ -1,0 +1,75 @@
+"""Bytes and seconds of a small transformer on two real hosts with a slow wire between them. As root.
+
+    python benchmarks/two_sites.py --rig FOLDER --mbit 100
+
+The hosts are network namespaces (`harness/rig.py`). Bytes are those that left the first host's interface, with TCP's
+own. The first epoch does not count.
+"""
+
+import argparse
+import math
+import subprocess
+import sys
+import tempfile
+import time
+from pathlib import Path
+
+import torch
+
+import anabranch
+from anabranch.experiments.papers.douillard.decoder import Decoder, cross_entropy
+from anabranch.experiments.papers.douillard.text import Windows, sources, spread
+from anabranch.strategies import strategy
+from anabranch.system.started import started_ranks
+from harness.rig import Rig
+
+EPOCHS, STEPS, BATCH, LENGTH = 5, 32, 2, 64
+METHODS = {
+    "allreduce": {},
+    "allreduce --compress powersgd:2": {"compress": "powersgd:2"},
+    "diloco --every 16": {"every": 16},
+    "streaming-diloco --every 16": {"every": 16},
+}
+
+
+def main() -> int:
+    """Make the hosts, and start this script on each; return the exit code."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--rig", type=Path, required=True, help="folder with rig.sh and rigrun.sh")
+    parser.add_argument("--mbit", type=int, default=100)
+    options = parser.parse_args()
+    print(f"| {(EPOCHS - 1) * STEPS} steps | seconds | MB sent | bits a byte |\n|---|---:|---:|---:|", flush=True)
+    with tempfile.TemporaryDirectory() as private, (rig := Rig(options.rig, options.mbit, Path(private))).up():
+        return subprocess.run([*rig.mpirun, sys.executable, __file__], env=rig.environment, check=False).returncode
+
+
+def train(name: str, options: dict) -> None:
+    torch.manual_seed(0)
+    rule, marks = anabranch.Rule("adamw", 1.2e-3, schedule="cosine", epochs=EPOCHS, warm_up=1), []
+    trained = anabranch.fit(
+        Decoder(128, 2, 4, LENGTH),
+        Windows(sources("learnt"), 2 * BATCH * STEPS, LENGTH),
+        test=spread(sources("judging"), 128, LENGTH),
+        loss=cross_entropy,
+        strategy=strategy(name.split()[0], rule, options),
+        epochs=EPOCHS,
+        batch_size=BATCH,
+        threads=1,
+        progress=False,
+        on_epoch=lambda _: marks.append((time.monotonic(), sent())),
+    )
+    if marks:
+        seconds, size = (last - first for first, last in zip(marks[0], marks[-1], strict=True))
+        print(f"| `{name}` | {seconds:.1f} | {size / 1e6:.1f} | {trained.test_loss / math.log(2):.2f} |", flush=True)
+
+
+def sent() -> int:
+    interfaces = (line.split(":") for line in Path("/proc/self/net/dev").read_text().splitlines()[2:])
+    return sum(int(counts.split()[8]) for name, counts in interfaces if name.strip() != "lo")
+
+
+if __name__ == "__main__":
+    if not started_ranks():
+        sys.exit(main())
+    for method in METHODS.items():
+        train(*method)

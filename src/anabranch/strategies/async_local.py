@@ -1,0 +1,79 @@
+"""Asynchronous local SGD: DiLoCo without waiting, by delayed Nesterov (DN) and steps by speed (DyLU).
+
+Liu et al. 2024, "Asynchronous local-SGD training for language modeling", Algorithms 2 and 3, with c = 0. For the outer
+gradient g of each worker that arrives, of N:
+
+    S ← S + g;  θ ← θ - ε g / N
+    every N-th time:  m ← β m + S / N;  θ ← θ - ε β m;  S ← 0
+    workers that arrive within a grace period go on from the same θ, for ⌊H · speed / the highest speed⌋ steps
+
+Deviations: a worker keeps its shard, and the schedule follows the examples of all. The grace period is a part of the
+fastest worker's round. Speeds are measured, in each worker's last round.
+"""
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+import torch
+
+from anabranch.comm.base import Communicator
+from anabranch.fields import check_ranges, option
+from anabranch.optim import DEFAULT_RULE, Rule
+from anabranch.strategies.declaration import declared
+from anabranch.strategies.outer import momentum_option, rate_option
+from anabranch.strategies.own_pace import Hosting
+from anabranch.strategies.own_pace.syncer import SYNCER, Push, Syncer, check_syncer, grace_option, joined
+from anabranch.strategies.sending import compression
+from anabranch.strategies.task import Task
+from anabranch.types import Step
+
+
+@declared("async-local", "diloco, each worker at its own pace; slow ones make fewer steps", steps="in rounds", gain=7)
+@dataclass(frozen=True)
+class AsyncLocal:
+    """Local SGD around a server with delayed Nesterov momentum."""
+
+    rule: Rule = option(DEFAULT_RULE, "the inner optimizer, of each worker", flag=None)
+    every: int = option(50, "batches between two averages", least=1, paper="H")
+    grace: float = grace_option(0.1)
+    outer_learning_rate: float = rate_option(0.7, "ε")
+    outer_momentum: float = momentum_option(0.9, "β")
+    compress: str = compression()
+    hosting: Hosting = option(SYNCER, "where the server is", flag=None)
+
+    def __post_init__(self) -> None:
+        check_ranges(self)
+        check_syncer(self.hosting, self.compress)
+
+    def run(self, task: Task, comm: Communicator) -> Iterator[Step]:
+        """Serve on the first rank, and learn on the others."""
+        role = joined(task, comm, [slice(None)], self.rule, self.compress)
+        return self._serve(task, role) if isinstance(role, Syncer) else role.train(self.every, delay=0)
+
+    def _serve(self, task: Task, syncer: Syncer) -> Iterator[Step]:
+        w, n, rate, beta = task.objective.weights, task.shard.size, self.outer_learning_rate, self.outer_momentum
+        task.keep("sum", total := torch.zeros_like(w))
+        task.keep("momentum", m := torch.zeros_like(w))
+        task.keep("arrivals", arrivals := torch.zeros(1, dtype=torch.int64))
+        paces: dict[int, float] = {}
+
+        def steps(push: Push) -> int:
+            fastest = min(pace for rank, pace in paces.items() if rank in syncer.known)
+            return max(1, int(self.every * fastest / push.pace + 1e-6)) if push.pace else self.every
+
+        while syncer.known:
+            arrived, until = dict[int, Push](), None
+            while syncer.known.keys() - arrived.keys():
+                if push := syncer.receive(until):
+                    arrived[push.rank], paces[push.rank] = push, push.pace
+                    until = until or syncer.window(self.grace * self.every * min(paces.values()))
+                    total += push.delta
+                    w.sub_(push.delta, alpha=rate / n)
+                    if not arrivals.add_(1) % n:
+                        w.sub_(m.mul_(beta).add_(total, alpha=1 / n), alpha=rate * beta)
+                        total.zero_()
+                elif until and syncer.clock() >= until:
+                    break
+            syncer.turn += 1
+            yield from syncer.answer(list(arrived.values()), steps)
+        yield from syncer.end()

@@ -1,0 +1,127 @@
+"""Decoupled DiLoCo: a syncer merges each fragment from the learners that are there, and waits for no others.
+
+Douillard et al. 2026, "Decoupled DiLoCo for resilient distributed pre-training". Algorithm 1, the learner, is in
+`own_pace/syncer.py`. Algorithm 2, the syncer, when it is fragment p's turn:
+
+    9       wait for K learners, and then for a grace window
+    12      pull the fragment from the others
+    15      w_m = examples² / steps, since learner m got the fragment
+    18      Δ = Merge(Θ_p - θ_m,p, w_m)          the mean length times the mean direction (RDA)
+    21      Θ_p ← OuterOpt(Θ_p, Δ)
+    24      send Θ_p, which overwrites the learner's
+
+Deviations: a learner pushes by itself when its steps are made, which spares a round trip. It takes the answer after
+τ steps. It waits for a late one when its next push is due, or at once under a full quorum; the paper's never waits. The
+window is a part of the time that the quorum took. Fragments are as in `streaming_diloco.py`, and each is merged as a
+whole. A learner that was away gets what it missed from the syncer, not from a peer.
+"""
+
+import math
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from typing import Literal, get_args
+
+import torch
+from torch import Tensor
+from torch.nn import functional as F
+
+from anabranch.comm.base import Communicator
+from anabranch.errors import unknown_name
+from anabranch.fields import check_ranges, option
+from anabranch.optim import DEFAULT_RULE, FlatOptimizer, Rule
+from anabranch.strategies.declaration import declared
+from anabranch.strategies.fragments import Fragments, delay_option, fragments_option
+from anabranch.strategies.outer import momentum_option, nesterov, rate_option
+from anabranch.strategies.own_pace import Hosting
+from anabranch.strategies.own_pace.syncer import SYNCER, Push, Syncer, check_syncer, grace_option, joined
+from anabranch.strategies.sending import compression
+from anabranch.strategies.task import Task
+from anabranch.types import Step
+
+Merge = Literal["radial", "mean"]
+
+
+@declared("decoupled-diloco", "streaming-diloco that goes on without slow or absent workers", steps="in rounds", gain=7)
+@dataclass(frozen=True)
+class DecoupledDiLoCo:
+    """Learners around a syncer."""
+
+    rule: Rule = option(DEFAULT_RULE, "the inner optimizer, of each learner", flag=None, paper="InnerOpt")
+    every: int = option(24, "batches between two averages", least=1, paper="H")
+    fragments: int | None = fragments_option()
+    delay: int | None = delay_option()
+    quorum: float | None = option(
+        None, "the part of the workers that a merge waits for", usual="one worker", above=0, most=1, paper="K / M"
+    )
+    grace: float = grace_option(1.0)
+    merge: Merge = option(
+        "radial", "average the updates' lengths and directions apart, or the updates", metavar="radial|mean"
+    )
+    outer_learning_rate: float = rate_option(0.4)
+    outer_momentum: float = momentum_option(0.9)
+    compress: str = compression()
+    hosting: Hosting = option(SYNCER, "where the syncer is", flag=None)
+
+    def __post_init__(self) -> None:
+        check_ranges(self)
+        check_syncer(self.hosting, self.compress)
+        Fragments.of(self.every, self.fragments, self.delay)
+        if self.merge not in get_args(Merge):
+            raise unknown_name("merge", self.merge, get_args(Merge))
+
+    def run(self, task: Task, comm: Communicator) -> Iterator[Step]:
+        """Sync on the first rank, and learn on the others."""
+        plan = Fragments.of(self.every, self.fragments, self.delay)
+        role = joined(task, comm, plan.slices(len(task.objective.weights)), self.rule, self.compress)
+        if isinstance(role, Syncer):
+            return self._sync(task, role, plan)
+        return role.train(self.every, plan.delay, waits=self.quorum == 1)
+
+    def _sync(self, task: Task, syncer: Syncer, plan: Fragments) -> Iterator[Step]:
+        cuts, late = plan.slices(len(task.objective.weights)), 0
+        outer = [task.optimizer(nesterov(self), task.objective.weights[cut]) for cut in cuts]
+
+        def stride(_: Push) -> int:
+            return plan.leaves(syncer.turn) - plan.leaves(syncer.turn - 1)
+
+        while syncer.known:
+            pushes, called, began, until = dict[int, Push](), set[int](), syncer.clock(), None
+            while awaited := syncer.known.keys() - pushes.keys():
+                if len(pushes) >= max(1, math.ceil((self.quorum or 0) * len(syncer.known) - 1e-9)):  # 9
+                    until = until or syncer.window(self.grace * (syncer.clock() - began))
+                    if not (awaited := {rank for rank in awaited if syncer.known[rank] == syncer.turn}):
+                        break  # the others have missed a turn before
+                    if awaited - called:  # 12; a call may find that its learner is dead
+                        syncer.call(rank := min(awaited - called))
+                        called.add(rank)
+                        continue
+                if (push := syncer.receive(until)) and push.turn == syncer.turn:
+                    pushes[push.rank] = push
+                elif push:
+                    late += 1
+                    yield from syncer.answer([push], stride)
+                elif until and syncer.clock() >= until:
+                    break
+            present, p = [pushes[rank] for rank in sorted(pushes)], syncer.turn % plan.count
+            self._step(outer[p], [(push.delta, *push.counts[p]) for push in present])
+            syncer.turn += 1
+            task.note({"late pushes, dropped so far": late} if late else {})
+            yield from syncer.answer(present, stride)  # 24
+        for p, cut in enumerate(cuts):
+            self._step(outer[p], [(push.delta[cut], *push.counts[p]) for push in syncer.farewells])
+        yield from syncer.end()
+
+    def _step(self, outer: FlatOptimizer, updates: Sequence[tuple[Tensor, float, float]]) -> None:
+        weighted = [(delta, examples**2 / steps) for delta, steps, examples in updates if steps]  # 15
+        if weighted and not weighted[0][0].is_meta:
+            deltas = torch.stack([delta for delta, _ in weighted])
+            outer.step(merged(deltas, deltas.new_tensor([weight for _, weight in weighted]), self.merge))  # 18, 21
+
+
+def merged(deltas: Tensor, weights: Tensor, how: Merge) -> Tensor:
+    """One update [n] of the `deltas` [learners, n], which count by their `weights` [learners]."""
+    shares = weights / weights.sum()
+    if how == "mean":
+        return shares @ deltas
+    length: Tensor = shares @ torch.linalg.vector_norm(deltas, dim=1)
+    return length * F.normalize(shares @ F.normalize(deltas, dim=1), dim=0)

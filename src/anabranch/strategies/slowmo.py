@@ -1,0 +1,76 @@
+"""SlowMo: local SGD, and a slow momentum of the averaged updates that follows the learning rate.
+
+Wang, Tantia, Ballas & Rabbat 2020, "SlowMo: Improving communication-efficient distributed SGD with slow momentum",
+Algorithm 1. After τ steps of each worker from x, at the rate γ:
+
+    x̄ = the exact average
+    u ← β u + (x - x̄) / γ
+    x ← x - α γ u
+
+At a constant rate it is `bmuf` with classical momentum.
+
+Deviations: the base algorithm is local SGD, without gossip, and keeps its own momentum. γ is the rate at a round's end.
+"""
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+import torch
+from torch import Tensor
+
+from anabranch.comm.base import Communicator
+from anabranch.comm.compression import check_compression
+from anabranch.fields import check_ranges, option
+from anabranch.optim import DEFAULT_RULE, Rule
+from anabranch.strategies.declaration import declared
+from anabranch.strategies.outer import momentum_option, rate_option
+from anabranch.strategies.rounds import Rounds
+from anabranch.strategies.sending import Averager, compression
+from anabranch.strategies.task import Task
+from anabranch.types import Step
+
+
+@declared("slowmo", "averaging, with a slow momentum that follows the schedule", steps="in rounds", gain=2)
+@dataclass(frozen=True)
+class SlowMo:
+    """Local SGD with slow momentum."""
+
+    rule: Rule = option(DEFAULT_RULE, "the update rule of each replica", flag=None)
+    every: int = option(48, "batches between two averages", least=1, paper="τ")
+    outer_learning_rate: float = rate_option(1.0, "α")
+    outer_momentum: float = momentum_option(0.5, "β")
+    compress: str = compression()
+
+    def __post_init__(self) -> None:
+        check_ranges(self)
+        check_compression(self.compress)
+
+    def run(self, task: Task, comm: Communicator) -> Iterator[Step]:
+        """Train replicas from round to round."""
+        w = task.objective.weights  # [P]
+        comm.broadcast(w, root=0)
+        x, u = w.clone(), torch.zeros_like(w)
+        for name, tensor in {"weights": w, "common": x, "slow": u}.items():
+            task.keep(name, tensor)
+        optimizer, mean = task.optimizer(self.rule, w), Averager(task, comm, self.compress)
+
+        def meet() -> None:
+            mean(torch.sub(x, w, out=w))
+            w.copy_(self._moved(x, u, w, optimizer.learning_rate))
+
+        def ended(ranks: Communicator) -> Tensor:
+            ranks.allreduce(update := x - w, "mean")
+            return self._moved(x.clone(), u.clone(), update, optimizer.learning_rate) if rounds.under_way else x
+
+        task.judged_by(ended)
+        rounds = Rounds(task, optimizer, self.every, meet)
+        for batches in task.epochs(comm, stepwise=True):
+            yield from rounds.epoch(batches)
+        task.advance(task.epoch)  # where a run was resumed after its last epoch
+        rounds.end()
+
+    def _moved(self, x: Tensor, u: Tensor, update: Tensor, rate: float) -> Tensor:
+        if not rate:  # at the end of a program's own schedule: the limit
+            return x.sub_(update, alpha=self.outer_learning_rate)
+        u.mul_(self.outer_momentum).add_(update, alpha=1 / rate)
+        return x.sub_(u, alpha=self.outer_learning_rate * rate)

@@ -1,0 +1,148 @@
+"""Streaming DiLoCo: one fragment of the weights at a time, in four bits, while training goes on.
+
+Douillard et al. 2025, "Streaming DiLoCo with overlapping communication", Algorithm 2, with Θ the common weights:
+
+    3-5   θ_m ← InnerOpt(θ_m, ∇L)
+    6     if t - t_p mod H = 0
+    7-8       async-send the mean of Δ_m = Θ_p - θ_m,p
+    9     if t - t_p - τ mod H = 0
+    10        block-receive Δ
+    11        Θ_p ← OuterOpt(Θ_p, Δ)
+    12        θ_m,p ← α θ_m,p + (1 - α) Θ_p
+
+Deviations: fragments are equal runs of the flat weights, not strided layers, for small networks have few. A mean takes
+two messages, each of which has half of τ: so τ is 2, not 1. Both are compressed, with error feedback. In the end every
+fragment that is not on its way makes one more outer step.
+"""
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+import torch
+from torch import Tensor
+
+from anabranch.comm.base import Communicator
+from anabranch.comm.compression import GradualMean, codec
+from anabranch.fields import check_ranges, option
+from anabranch.optim import DEFAULT_RULE, Rule
+from anabranch.strategies.declaration import declared
+from anabranch.strategies.fragments import Fragments, delay_option, fragments_option
+from anabranch.strategies.outer import momentum_option, nesterov, rate_option
+from anabranch.strategies.rounds import Rounds
+from anabranch.strategies.sending import check_undivided, compression
+from anabranch.strategies.task import Task
+from anabranch.types import Step
+
+
+@declared("streaming-diloco", "diloco, a fragment at a time, sent while workers compute", steps="in rounds", gain=4)
+@dataclass(frozen=True)
+class StreamingDiLoCo:
+    """Outer steps fragment by fragment, behind the inner ones."""
+
+    rule: Rule = option(DEFAULT_RULE, "the inner optimizer, of each replica", flag=None, paper="InnerOpt")
+    every: int = option(100, "batches between two averages", least=1, paper="H")
+    fragments: int | None = fragments_option()
+    delay: int | None = delay_option()
+    mixing: float | None = option(
+        None,
+        "the part of its own weights that a worker keeps when a fragment arrives",
+        usual="0.5, or 0 without a delay,",
+        least=0,
+        below=1,
+        paper="α",
+    )
+    outer_learning_rate: float = rate_option(0.4)
+    outer_momentum: float = momentum_option(0.9)
+    compress: str = compression("fp4")
+
+    def __post_init__(self) -> None:
+        check_ranges(self)
+        codec(self.compress)
+        Fragments.of(self.every, self.fragments, self.delay)
+
+    def run(self, task: Task, comm: Communicator) -> Iterator[Step]:
+        """Train replicas that never all stand still for all their weights."""
+        check_undivided(comm, "streaming-diloco")
+        w, plan = task.objective.weights, Fragments.of(self.every, self.fragments, self.delay)
+        comm.broadcast(w, root=0)
+        task.keep("weights", w)
+        optimizer = task.optimizer(self.rule, w)
+        alpha = 0.5 * bool(plan.delay) if self.mixing is None else self.mixing
+        parts = [_Fragment(task, comm, self, p, w[cut]) for p, cut in enumerate(plan.slices(len(w)))]
+
+        def aged(steps: int) -> list[_Fragment]:
+            """The fragment that left so many steps ago, if one did."""
+            turn = plan.latest(task.steps - steps)
+            return [parts[turn % plan.count]] if turn >= 0 and plan.leaves(turn) == task.steps - steps else []
+
+        def after_step() -> None:
+            for part in aged(plan.delay) if plan.delay else ():  # 9, before the next one leaves
+                part.receive(alpha)
+            for part in aged(0):  # 6
+                part.send()
+                if not plan.delay:
+                    part.receive(alpha)
+            for part in aged(plan.delay // 2) if plan.delay > 1 else ():
+                part.relay()
+
+        def settle() -> None:
+            for part in parts:
+                part.settle()
+
+        task.before_saving(settle)
+        task.judged_by(lambda ranks: torch.cat([part.ended(ranks, fresh=part in aged(0)) for part in parts]))
+        rounds = Rounds(task, optimizer, 1, after_step)
+        for batches in task.epochs(comm, stepwise=True):
+            yield from rounds.epoch(batches)
+            settle()
+        for part in parts:
+            part.end(fresh=part in aged(0))
+
+
+class _Fragment:
+    """Fragment `p` of one replica, whose weights `w` [n] are."""
+
+    def __init__(self, task: Task, comm: Communicator, options: StreamingDiLoCo, p: int, w: Tensor) -> None:
+        self._w, self._common, self._delta = w, w.clone(), torch.zeros_like(w)
+        self._mean = GradualMean(comm, w, codec(options.compress) if comm.size > 1 else None, task.objective.applied)
+        self._outer = task.optimizer(nesterov(options), self._common)
+        self._owed, self._travels = torch.zeros(1, dtype=torch.uint8), False
+        kept = {"common": self._common, "delta": self._delta, "unsent": self._mean.error, "owed": self._owed}
+        for name, tensor in kept.items():
+            task.keep(f"{name}.{p}", tensor)
+
+    def send(self) -> None:
+        self._mean.begin(torch.sub(self._common, self._w, out=self._delta))  # 7, 8
+        self._owed[0] = self._travels = True
+
+    def relay(self) -> None:
+        if self._travels:
+            self._mean.serve()
+
+    def settle(self) -> None:
+        """Wait for the mean, if it travels; it is applied no sooner for that."""
+        if self._travels:
+            self._mean.finish()
+        self._travels = False
+
+    def receive(self, alpha: float) -> None:
+        self.settle()  # 10
+        self._outer.step(self._delta)  # 11
+        self._w.mul_(alpha).add_(self._common, alpha=1 - alpha)  # 12
+        self._owed[0] = False
+
+    def end(self, *, fresh: bool) -> None:
+        if not (fresh or self._owed):
+            self.send()
+        if self._owed:
+            self.receive(0.0)
+        self._w.copy_(self._common)
+
+    def ended(self, ranks: Communicator, *, fresh: bool) -> Tensor:
+        """What `end` would make of it, without compression."""
+        if self._owed:
+            return self._outer.would_make(self._delta)
+        if fresh:
+            return self._common
+        ranks.allreduce(delta := self._common - self._w, "mean")
+        return self._outer.would_make(delta)

@@ -1,0 +1,18 @@
+import pytest
+
+from anabranch.experiments.cell import conclude, start
+from anabranch.experiments.paper import Scope
+from anabranch.experiments.papers.douillard.experiment import Douillard2025
+from anabranch.experiments.papers.douillard.trials import goodput
+
+
+def test_the_cell_of_diloco_takes_the_hours_that_arithmetic_gives(tmp_path):
+    cell = Douillard2025().cells(Scope())[1]
+    process = start(cell, tmp_path)
+    (row,) = conclude(cell, tmp_path, process.wait(), process.said(), 0.0).rows
+    assert row == pytest.approx({"hours": 0.67 + 240 * 16 / 3600, "terabits": 240 * 0.016}, rel=0.01)
+
+
+@pytest.mark.parametrize(("learners", "percent"), [(1, 50), (4, 80)])
+def test_a_failure_stops_one_learner_alone(learners, percent):
+    assert goodput(learners, [20.0], 20.0, 2000)[0]["goodput"] == pytest.approx(percent, abs=5)
