@@ -1,4 +1,4 @@
-"""Every rank of `test_processes.py`: the conformance checks and `fit`, with more workers than processes."""
+"""Every rank of `test_any_processes.py`: the conformance checks and `fit`, with more workers than processes."""
 
 import json
 import sys

@@ -223,7 +223,7 @@ def test_counts_labels_and_values_that_do_not_fit(tmp_path: Path, refused: Refus
             ["--model", "mlp", "--strategy", "sampled-averaging", "--momentum", "0.5"],
             "--momentum 0.5 is for an update rule, and --strategy sampled-averaging has none: leave it out.",
         ),
-        (["--shards", "hashed"], "--shards hashed does not go with --strategy averaging: it goes with downpour, "),
+        (["--shards", "hashed"], "--shards hashed does not go with --strategy averaging: it goes with async-local, "),
         (["--finetune-dropout", "1"], "dropout is a probability in [0, 1), not 1.0."),
         (["--batch-size", "0"], "the batch size is 0: it must be 1 or more."),
         (["--test-fraction", "1"], "the test fraction is 1.0: it must be above 0 and below 1."),
@@ -543,8 +543,8 @@ def test_damaged_checkpoints(
 
 def test_checkpoints_of_another_version(run: Path, capsys: Captured) -> None:
     state = checkpoints(run)[-1] / "state.json"
-    state.write_text(state.read_text().replace('"format": 1', '"format": 2'))
-    assert "has format 2, but this version reads format 1" in sentence(capsys, 1, "train", "--resume", str(run))
+    state.write_text(state.read_text().replace('"format": 1', '"format": 3'))
+    assert "has format 3, but this version reads formats 1 and 2" in sentence(capsys, 1, "train", "--resume", str(run))
 
 
 @pytest.mark.parametrize(

@@ -178,10 +178,10 @@ def test_ranks_follow_the_dtype_that_the_first_decides(tmp_path: Path, data: str
     assert_same_result(tmp_path / "named", tmp_path / "mpi")
 
 
-def test_another_number_of_workers_than_ranks(tmp_path: Path, data: str, scratch: Path) -> None:
-    done = mpirun(2, ["-m", "anabranch", "train", "--data", data, *TINY, "--workers", "3"], scratch)
+def test_fewer_workers_than_ranks(tmp_path: Path, data: str, scratch: Path) -> None:
+    done = mpirun(3, ["-m", "anabranch", "train", "--data", data, *TINY, "--workers", "2"], scratch)
     assert done.returncode == 2
-    said = "anabranch: --workers 3, but 2 ranks were started: leave --workers out, or start 3."
+    said = "anabranch: --workers 2, but 3 ranks were started: leave --workers out, or start 2."
     assert done.stderr.count("anabranch: ") == done.stderr.count(said) == 1
 
 

@@ -88,6 +88,7 @@ def test_the_shipped_ones() -> None:
         "laptop",
         "mixed-speeds",
         "padova-2012",
+        "sites-1g",
     ]
     found = {name: load_cluster(name) for name in shipped()}
     assert all(cluster.name == name and len(cluster.about) > 40 for name, cluster in found.items())

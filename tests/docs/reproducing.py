@@ -1,7 +1,10 @@
 """`anabranch reproduce` of a page: its cells are listed and understood, and none is run."""
 
+import inspect
+import json
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from importlib import import_module
 from unittest import mock
 
 from understood import understood
@@ -56,4 +59,8 @@ def reproduce(words: Sequence[str]) -> None:
     assert paper.seen
     kinds = {tuple(word for word in cell.arguments if word.startswith("--")): cell for cell in paper.seen}
     for cell in kinds.values():
-        assert understood(cell.arguments)
+        if cell.arguments[0] == "-m":
+            _, module, function, arguments = cell.arguments
+            inspect.signature(getattr(import_module(module), function)).bind(**json.loads(arguments))
+        else:
+            assert understood(cell.arguments)

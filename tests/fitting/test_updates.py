@@ -175,6 +175,7 @@ def test_fused_steps_do_the_same(data: str, tmp_path: Path, model: str) -> None:
 def test_every_strategy_learns_with_them_or_says_why_not(data: str, strategy: str) -> None:
     options = OPTIONS | {"momentum": None, "strategy": strategy, "workers": 2, "learning_rate": 0.2}
     together = {} if strategy == "admm" else {"accumulate": 2}  # which is for whole networks
+    together |= {"every": 3} if strategy == "async-local" else {}  # else all epochs end with one round
     fitted = anabranch.fit(network(), data, **options | together | {"warm_up": 2, "epochs": 15})
     assert fitted.losses[-1] < fitted.losses[0]
     whys = {

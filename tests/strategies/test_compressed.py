@@ -11,7 +11,7 @@ from anabranch.testing import in_step, own_pace
 from anabranch.testing.tasks import classifier, train
 
 IN_STEP = [name for name, entry in CATALOGUE.items() if "compress" in entry.takes and not entry.hosted]
-EVERY = {"diloco": 5}  # of the few steps of the contract's tasks
+EVERY = {"diloco": 5, "streaming-diloco": 9, "slowmo": 5}  # of the few steps of the contract's tasks
 
 
 def build(name: str, compress: str, rule: Rule = in_step.RULE) -> Strategy:
@@ -19,7 +19,16 @@ def build(name: str, compress: str, rule: Rule = in_step.RULE) -> Strategy:
 
 
 def test_all_that_send_gradients_or_updates_can() -> None:
-    assert IN_STEP == ["allreduce", "averaging", "easgd-sync", "bmuf", "diloco", "post-local"]
+    assert IN_STEP == [
+        "allreduce",
+        "averaging",
+        "easgd-sync",
+        "bmuf",
+        "diloco",
+        "post-local",
+        "streaming-diloco",
+        "slowmo",
+    ]
 
 
 @pytest.mark.parametrize("check", [name for name in in_step.CHECKS if name != "resumes"])

@@ -192,5 +192,5 @@ def test_what_means_nothing_is_refused(name: str, options: Options, sentence: st
 
 
 def test_outer_options_of_another_strategy_are_refused() -> None:
-    with pytest.raises(UsageError, match=r"--outer-momentum 0.5 does not go .*: it goes with bmuf, diloco"):
+    with pytest.raises(UsageError, match=r"--outer-momentum 0.5 does not go .*: it goes with async-local, bmuf"):
         strategy("averaging", HALF, Options(outer_momentum=0.5))

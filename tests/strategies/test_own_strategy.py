@@ -80,8 +80,8 @@ def test_what_is_no_strategy_is_refused(name: str, which: str, options: Options,
 def test_a_module_that_is_not_there() -> None:
     with pytest.raises(UsageError, match="cannot import 'nothing_there' for --strategy"):
         strategy("nothing_there:Gossip", Rule(), Options())
-    with pytest.raises(UsageError, match="unknown strategy 'gossip'"):
-        find("gossip")
+    with pytest.raises(UsageError, match="unknown strategy 'rumour'"):
+        find("rumour")
 
 
 def test_an_object_is_registered_for_a_while() -> None:

@@ -172,7 +172,7 @@ def with_server(config: Config, comm: Communicator, display: Display) -> Config:
         display.say("--survive needs Open MPI 5 under mpirun --with-ft ulfm: here a death ends all processes")
     if config.parallel.server != "auto" or config.layout.hosting is None:
         return config
-    if comm.size < config.layout.ranks:
+    if config.layout.processes < config.layout.ranks:
         return config.changed(server=f"ranks:{copies}")
     found = SERVED if config.layout.needs_server else probe(comm)
     server = "window" if found.works else f"ranks:{copies}"

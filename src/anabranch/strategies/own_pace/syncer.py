@@ -250,7 +250,8 @@ class Learner:
 
         One that is late is waited for if the learner `waits`; else only when the next push is due.
         """
-        task, self._due, self._stop = self._task, first, self._task.is_done
+        task = self._task
+        self._due, self._stop = min(first, task.shard.steps * (task.stopping.limit - task.epoch)), task.is_done
         task.advance(task.epoch)
         batches = task.passes()
         while not self._stop:
