@@ -87,7 +87,8 @@ class StepRules:
         high = rule == "sgd" and _MOMENTUM < momentum < 1  # what is out of range is refused by name, as what it is
         found = usual * (1 - momentum) / (1 - _MOMENTUM) if high else min(usual, _RATES.get(rule, usual))
         if self.entry.signed:
-            found = min(found, SIGNED_RULE.learning_rate)
+            steps = max(LEAST_STEPS, self.examples / self.workers / self.batch())  # fewer must be longer
+            found = min(found, SIGNED_RULE.learning_rate * max(1, USUAL_STEPS / steps))
         if self.entry.steps == "late":
             found *= min(_PUNCTUAL, _LATE / self.workers)
         if rule == "sgd" and self.offset > _OFFSET:
