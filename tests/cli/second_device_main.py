@@ -38,6 +38,7 @@ RUNS: dict[str, dict[str, Any]] = {
     "pictures": PICTURES | {"data": {"augment": "shift=1"}},
 }
 STRATEGIES = ("allreduce", "averaging", "downpour", "hogwild", "easgd", "diloco", "sampled-averaging")
+STRATEGIES += ("streaming-diloco", "decoupled-diloco", "gossip", "signsgd", "demo")
 RUNS |= {name: NETWORK | {"parallel": {"strategy": name, "workers": 3}} for name in STRATEGIES}
 RUNS |= {"admm": {"model": {"model": "mlp:16-8-6-3"}, "parallel": {"strategy": "admm"}}}
 RUNS |= {"split network": PICTURES | {"parallel": {"split": 2}}, "split layers": LAYERS | {"parallel": {"split": 2}}}

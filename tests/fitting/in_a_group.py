@@ -165,6 +165,10 @@ STRATEGIES = (
     anabranch.Averaging(),
     anabranch.BMUF(),
     anabranch.DiLoCo(every=5),
+    anabranch.StreamingDiLoCo(every=4, fragments=2),
+    anabranch.SlowMo(every=5, compress="powersgd:1"),
+    anabranch.Gossip(neighbours="random"),
+    anabranch.DeMo(anabranch.Rule()),
     anabranch.ElasticSync(every=4),
     anabranch.PostLocal(every=5, local_after=1),
 )

@@ -10,6 +10,7 @@ from anabranch.comparison.ranking import Place, Result, default_target, ranking
 from anabranch.comparison.terms import Contender, Terms
 from anabranch.errors import AnabranchError
 from anabranch.experiments.cell import Cell, Outcome
+from anabranch.strategies.catalogue import find
 
 Runs = Callable[[Sequence[Cell]], Mapping[str, Outcome]]
 """Runs cells, or finds them finished, and gives the outcomes by their names."""
@@ -109,7 +110,8 @@ def _trials(tried: Mapping[float, LearningCurve]) -> Trials:
 
 def _wanted(terms: Terms, contender: Contender, tried: Mapping[float, LearningCurve]) -> list[float]:
     budget = terms.budget if contender.tuned else 1
-    return next_rates(_errors(tried), budget, terms.rate)
+    first = min(terms.rate, _SIGNED_RATE) if find(contender.strategy).signed else terms.rate
+    return next_rates(_errors(tried), budget, first)
 
 
 def _errors(tried: Mapping[float, LearningCurve]) -> dict[float, float]:
@@ -122,6 +124,7 @@ def _length(terms: Terms, contender: Contender, trials: Mapping[str, Trials]) ->
     return alone / own if terms.equal == "time" and own and alone else 1.0
 
 
+_SIGNED_RATE = 0.00316  # where every weight moves by the rate
 STEP = math.sqrt(10)
 
 
