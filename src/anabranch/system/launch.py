@@ -9,7 +9,7 @@ import sys
 import tempfile
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import IO
@@ -213,7 +213,8 @@ def supervise(
         reader = threading.Thread(target=_pass_stderr, args=(process.stderr, remarks), daemon=True)
         reader.start()
         with _guarded(process, private):
-            code = _wait(process, report, patience)
+            tolerant = int(command[command.index("-n") + 1]) if "--with-ft" in command else 0
+            code = _wait(process, report, patience, tolerant)
         reader.join(patience)  # ranks that outlive their mpirun would hold its pipe open
     finally:
         for number, handler in before.items():
@@ -233,8 +234,18 @@ def _guarded(launcher: subprocess.Popen[bytes], private: str) -> Iterator[None]:
         sh.communicate(b"\n")
 
 
-def _wait(process: subprocess.Popen[bytes], report: Path, patience: float) -> int:
+def _wait(process: subprocess.Popen[bytes], report: Path, patience: float, tolerant: int = 0) -> int:
+    """The exit code. So many fault `tolerant` ranks would wait for ever for one that dies while MPI starts."""
+    seen = set[str]()
     while not report.exists():
+        if tolerant and reported_folder(report) is None:
+            seen |= (living := _ranks_of(process.pid))
+            if len(living) < len(seen) == tolerant and not report.exists():
+                process.terminate()
+                with suppress(subprocess.TimeoutExpired):
+                    process.wait(patience)
+                process.kill()
+                return process.wait() or 1
         try:
             return process.wait(REPORT_SECONDS)
         except subprocess.TimeoutExpired:
@@ -245,6 +256,17 @@ def _wait(process: subprocess.Popen[bytes], report: Path, patience: float) -> in
         except subprocess.TimeoutExpired:
             os.killpg(process.pid, number)
     return process.wait()
+
+
+def _ranks_of(mpirun: int) -> set[str]:
+    """Its processes on this machine."""
+    found = set()
+    for process in Path("/proc").glob("[0-9]*"):
+        with suppress(OSError):
+            parent = (process / "stat").read_bytes().rpartition(b")")[2].split()[1:2]
+            if parent == [b"%d" % mpirun] and b"\0-m\0anabranch\0" in (process / "cmdline").read_bytes():
+                found.add(process.name)
+    return found
 
 
 def _pass_stderr(stream: IO[bytes] | None, remarks: list[str]) -> None:
