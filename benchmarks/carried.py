@@ -1,0 +1,50 @@
+"""What it costs to carry two workers on each process, and to write checkpoints.
+
+    python benchmarks/carried.py
+
+`allreduce` trains 784-500-500-10 on two MPI processes, with 200 examples a step. Then one process pretrains
+784-500-500-2000 with the usual checkpoints.
+"""
+
+import subprocess
+import sys
+import tempfile
+import time
+from statistics import median
+from unittest.mock import patch
+
+import anabranch
+from anabranch.records.journal import RunJournal
+from anabranch.system.launch import find_mpirun, mpirun_command
+from anabranch.system.started import own_rank, started_ranks
+from harness.networks import build, digits
+
+QUIETLY = {"threads": 1, "progress": False}
+
+
+def rate(workers: int) -> float:
+    how = {"strategy": "allreduce", "workers": workers, "batch_size": 200 // workers, "epochs": 1}
+    return anabranch.fit(build("mlp"), digits(20_000), **how, **QUIETLY).summary["samples_per_second"]
+
+
+def checkpoints(out: str) -> None:
+    save, seconds = RunJournal.save, []
+
+    def timed(*given: object) -> None:
+        began = time.monotonic()
+        save(*given)
+        seconds.append(time.monotonic() - began)
+
+    with patch.object(RunJournal, "save", timed):
+        run = anabranch.fit("dbn:784-500-500-2000", "mnist", epochs=2, finetune_epochs=0, out=out, **QUIETLY)
+    print(f"{len(seconds)} checkpoints: {sum(seconds):.2f} of {run.seconds:.1f} s")
+
+
+if __name__ == "__main__" and started_ranks():
+    rounds = [(two := rate(2), four := rate(4), four / two) for _ in range(6)][1:]
+    if own_rank() == 0:
+        print("samples/s: 2 workers {:,.0f}, 4 workers {:,.0f}: {:.2f}".format(*map(median, zip(*rounds, strict=True))))
+elif __name__ == "__main__":
+    with tempfile.TemporaryDirectory() as folder:
+        subprocess.run([*mpirun_command(find_mpirun(), 2, folder), sys.executable, __file__], check=True)
+        checkpoints(f"{folder}/run")
