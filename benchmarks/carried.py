@@ -14,9 +14,9 @@ from statistics import median
 from unittest.mock import patch
 
 import anabranch
-from anabranch.records.journal import RunJournal
-from anabranch.system.launch import find_mpirun, mpirun_command
-from anabranch.system.started import own_rank, started_ranks
+from anabranch.training.journal import RunJournal
+from anabranch.utils.launch import find_mpirun, mpirun_command
+from anabranch.utils.launch_info import own_rank, started_ranks
 from harness.networks import build, digits
 
 QUIETLY = {"threads": 1, "progress": False}

@@ -23,8 +23,8 @@ from pathlib import Path
 
 from anabranch.cli.main import main as anabranch
 from anabranch.strategies.shard import Shard
-from anabranch.system.launch import find_mpirun, mpirun_command
 from anabranch.types import Batch
+from anabranch.utils.launch import find_mpirun, mpirun_command
 
 AS_RANK = "--as-rank"
 ELASTIC = ("--augment", "digits,elastic=34:4")

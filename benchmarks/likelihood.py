@@ -21,10 +21,10 @@ from sklearn.model_selection import train_test_split
 
 import anabranch
 from anabranch.errors import UsageError
-from anabranch.evaluation.likelihood import likelihood
 from anabranch.models import DBN, RBM
+from anabranch.objectives.evaluation.likelihood import likelihood
 from anabranch.strategies import CATALOGUE
-from anabranch.wording import likelihood_lines
+from anabranch.utils.formatting import likelihood_lines
 
 RECIPE = {"persistent": True, "centred": True, "bias_start": "data", "finetune_epochs": 0, "progress": False}
 

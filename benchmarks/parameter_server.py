@@ -51,17 +51,17 @@ from torch import Tensor
 
 from anabranch.comm.base import Communicator, Feature, Request
 from anabranch.optim import FlatOptimizer, Rule
-from anabranch.server.client import Client
-from anabranch.server.messages import Final
-from anabranch.server.onesided import OneSided, opened
-from anabranch.server.partition import Partition, partition
-from anabranch.server.shard_server import ShardServer
-from anabranch.server.store import ShardStore
-from anabranch.server.tracker import TaskTracker, Worker
-from anabranch.server.traffic import WorkerTotals
-from anabranch.server.transport import PushInfo, Transport
-from anabranch.server.update import Add, Descend, Update
-from anabranch.system.launch import find_mpirun, mpirun_command
+from anabranch.strategies.parameter_server.client import Client
+from anabranch.strategies.parameter_server.messages import Final
+from anabranch.strategies.parameter_server.onesided import OneSided, opened
+from anabranch.strategies.parameter_server.partition import Partition, partition
+from anabranch.strategies.parameter_server.shard_server import ShardServer
+from anabranch.strategies.parameter_server.store import ShardStore
+from anabranch.strategies.parameter_server.tracker import TaskTracker, Worker
+from anabranch.strategies.parameter_server.traffic import WorkerTotals
+from anabranch.strategies.parameter_server.transport import PushInfo, Transport
+from anabranch.strategies.parameter_server.update import Add, Descend, Update
+from anabranch.utils.launch import find_mpirun, mpirun_command
 from harness import report
 from harness.rig import AS_ROOT, Rig
 

@@ -28,19 +28,19 @@ import torch
 from anabranch.models import mlp
 from anabranch.objectives import back_propagation
 from anabranch.optim import Rule
-from anabranch.server.client import Client
-from anabranch.server.encoder import Encoder
-from anabranch.server.messages import Final
-from anabranch.server.partition import partition
-from anabranch.server.shard_server import ShardServer
-from anabranch.server.store import ShardStore
-from anabranch.server.tracker import TaskTracker, Worker
-from anabranch.server.traffic import WorkerTotals
-from anabranch.server.transport import PushInfo
-from anabranch.server.update import Descend
-from anabranch.server.vectors import Push
-from anabranch.system.launch import find_mpirun, mpirun_command
+from anabranch.strategies.parameter_server.client import Client
+from anabranch.strategies.parameter_server.encoder import Encoder
+from anabranch.strategies.parameter_server.messages import Final
+from anabranch.strategies.parameter_server.partition import partition
+from anabranch.strategies.parameter_server.shard_server import ShardServer
+from anabranch.strategies.parameter_server.store import ShardStore
+from anabranch.strategies.parameter_server.tracker import TaskTracker, Worker
+from anabranch.strategies.parameter_server.traffic import WorkerTotals
+from anabranch.strategies.parameter_server.transport import PushInfo
+from anabranch.strategies.parameter_server.update import Descend
+from anabranch.strategies.parameter_server.vectors import Push
 from anabranch.types import Batch
+from anabranch.utils.launch import find_mpirun, mpirun_command
 from harness import report
 from harness.rig import AS_ROOT, Rig
 

@@ -3,7 +3,7 @@
     python benchmarks/simulated_deaths.py --times 1000
 
 Each run has two to four servers, two or more copies of every shard, and one to four workers. As many servers die as
-there are copies to spare, and fewer than half of the workers: see `anabranch.testing.deaths`. A run passes if the
+there are copies to spare, and fewer than half of the workers: see `anabranch.testing.failures`. A run passes if the
 living agree, and if the weights hold every example of the living and every acknowledged one of the dead once.
 Ends with "1000 of 1000 pass" and exit code 0, or 1 if a run does not.
 """
@@ -14,7 +14,7 @@ import time
 from collections import Counter
 
 from anabranch.errors import AnabranchError
-from anabranch.testing.deaths import Schedule
+from anabranch.testing.failures import Schedule
 
 
 def main() -> int:

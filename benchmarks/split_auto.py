@@ -3,8 +3,9 @@
     python benchmarks/split_auto.py --out results       # five networks on three clusters
     python benchmarks/split_auto.py --processes 4 --clusters laptop
 
-The choice follows quick prices, most of them lower bounds (`anabranch/simulate/sharing.py`). Here every way is a whole
-run in virtual time, with all replicas and the strategy `allreduce`: what `anabranch simulate --timing-only --split N
+The choice follows quick prices, most of them lower bounds (`anabranch/simulation/planner.py`). Here every way is a
+whole run in virtual time, with all replicas and the strategy `allreduce`: what `anabranch simulate --timing-only
+--split N
 --workers W --strategy allreduce` does. Times are of an update in the second epoch.
 """
 
@@ -16,16 +17,16 @@ from typing import Any
 
 import torch
 
-from anabranch.cluster import load_cluster
 from anabranch.data import Dataset, Examples
-from anabranch.options.config import Config, ModelOptions, TrainingOptions
-from anabranch.options.parallel import ParallelOptions
-from anabranch.records.progress import Silence
-from anabranch.simulate.outline import outline
-from anabranch.simulate.plan import make_stage
-from anabranch.simulate.sharing import Job, Way, candidates, choose
-from anabranch.simulate.timing import Timing, timed_tasks
+from anabranch.simulation.cluster import load_cluster
+from anabranch.simulation.outline import outline
+from anabranch.simulation.plan import make_stage
+from anabranch.simulation.planner import Job, Way, candidates, choose
+from anabranch.simulation.timing import Timing, timed_tasks
 from anabranch.strategies import EpochReport
+from anabranch.training.config.parallel import ParallelOptions
+from anabranch.training.config.schema import Config, ModelOptions, TrainingOptions
+from anabranch.training.progress import Silence
 from anabranch.training.resolve import resolve
 from harness import report
 

@@ -27,8 +27,8 @@ from torch.nn import functional as F
 from anabranch.models import mlp
 from anabranch.objectives import BackPropagation, Objective
 from anabranch.optim import Rule
-from anabranch.system.launch import find_mpirun, mpirun_command
 from anabranch.types import Batch
+from anabranch.utils.launch import find_mpirun, mpirun_command
 from harness import report
 
 AS_RANK = "--as-rank"
@@ -110,9 +110,9 @@ def made(name: str, network: nn.Sequential, batch: Batch) -> tuple[Callable[[], 
     """One step on several ranks, and this one's number."""
     if name == "split":
         from anabranch.comm.mpi import MpiCommunicator  # starts MPI: only where it is wanted
+        from anabranch.models.parallel.network import SplitNetwork
+        from anabranch.models.parallel.plan import plan
         from anabranch.objectives.split import SplitBackPropagation
-        from anabranch.split.network import SplitNetwork
-        from anabranch.split.plan import plan
 
         comm = MpiCommunicator.world()
         own = SplitNetwork(plan(network, (batch.x.shape[1],), comm.size), comm)

@@ -57,8 +57,8 @@ from anabranch.strategies import (
     Strategy,
     Task,
 )
-from anabranch.system.launch import find_mpirun, mpirun_command
 from anabranch.types import Batch
+from anabranch.utils.launch import find_mpirun, mpirun_command
 from harness import report
 
 WANTED = 0.75  # of the ideal, by Downpour

@@ -85,7 +85,7 @@ def ranks(mark: str) -> dict[int, int]:
     for folder in Path("/proc").glob("[0-9]*"):
         with suppress(OSError, ValueError):
             *_, script, pid, _ = (folder / "cmdline").read_text().split("\0")
-            if script.endswith("anabranch/system/watchdog.py"):
+            if script.endswith("anabranch/utils/watchdog.py"):
                 variables = dict(one.partition("=")[::2] for one in (folder / "environ").read_text().split("\0"))
                 if variables.get(MARK) == mark:
                     found[int(variables["OMPI_COMM_WORLD_RANK"])] = int(pid)

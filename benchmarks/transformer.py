@@ -34,13 +34,13 @@ import torch
 from torch import Tensor
 
 import anabranch
-from anabranch.cluster import Cluster, Link, load_cluster
 from anabranch.comm.abilities import VirtualTime, virtual_time
 from anabranch.experiments.papers.douillard.decoder import Decoder, cross_entropy
 from anabranch.experiments.papers.douillard.text import Windows, sources, spread
+from anabranch.simulation.cluster import Cluster, Link, load_cluster
 from anabranch.strategies import Hosting
 from anabranch.strategies.catalogue import find, strategy
-from anabranch.system.cores import cores
+from anabranch.utils.cores import cores
 from harness import report
 
 CLUSTER, PAYLOAD = "ethernet-1g", 0.936  # of a wire's bits those that are not TCP's, as that cluster has it

@@ -20,7 +20,7 @@ import anabranch
 from anabranch.experiments.papers.douillard.decoder import Decoder, cross_entropy
 from anabranch.experiments.papers.douillard.text import Windows, sources, spread
 from anabranch.strategies import strategy
-from anabranch.system.started import started_ranks
+from anabranch.utils.launch_info import started_ranks
 from harness.rig import Rig
 
 EPOCHS, STEPS, BATCH, LENGTH = 5, 32, 2, 64

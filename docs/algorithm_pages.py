@@ -7,8 +7,8 @@
 import re
 from typing import Any, get_args, get_type_hints
 
-from anabranch.fields import options_of
 from anabranch.strategies import CATALOGUE
+from anabranch.utils.fields import options_of
 
 OPTIONS = re.compile(r"^<!-- options: (\S+) -->$", re.MULTILINE)
 LISTINGS = re.compile(r"^(```text\n[^`]*```\n)\n?((?:```\{literalinclude\}[^`]*```\n)+)", re.MULTILINE)

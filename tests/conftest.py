@@ -34,7 +34,7 @@ settings.register_profile("shared machine", deadline=None)
 settings.load_profile("shared machine")
 
 TIERS = {"fast", "slow", "processes", "docs", "browser", "papers", "benchmark"}
-TIER_OF_FOLDER = {"docs": "docs", "experiments": "papers"}
+TIER_OF_FOLDER = {"docs": "docs", "papers": "papers"}
 TIER_OF_FIXTURE = {"finished": "papers", "warm_python": "processes", "ranks": "processes"}
 
 
@@ -46,8 +46,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             # `ranks` is also a common name for a parameter.
             fixtures = set(item.fixturenames) - (item.callspec.params.keys() if hasattr(item, "callspec") else set())
             by_fixture = next((tier for name, tier in TIER_OF_FIXTURE.items() if name in fixtures), "fast")
-            folder = item.path.relative_to(Path(__file__).parent).parts[0]
-            item.add_marker(TIER_OF_FOLDER.get(folder, by_fixture))
+            item.add_marker(TIER_OF_FOLDER.get(item.path.parent.name, by_fixture))
 
 
 @pytest.fixture(autouse=True)

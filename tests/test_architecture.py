@@ -10,8 +10,15 @@ import anabranch
 
 ROOT = Path(anabranch.__file__).parent
 MAP = re.findall(r"^(\w+)/ +(\S.*)$", (Path(__file__).parents[1] / "CONTRIBUTING.md").read_text(), re.MULTILINE)
-FOR_ALL = [{"global_state"}, {"seeding", "types", "wording"}, {"errors", "notices"}, {"fields"}]
-LEVELS = [*FOR_ALL, *({room} for room, _ in MAP), {"__main__", "__init__"}]
+PACKAGES = [package for package, _ in MAP]
+# `errors` formats its messages with `utils`, which raises them.
+LEVELS = [
+    {"_aliases", "types"},
+    {"errors", "utils"},
+    {"seeding"},
+    *({name} for name in PACKAGES[1:]),
+    {"__main__", "__init__"},
+]
 LEVEL = {part: number for number, parts in enumerate(LEVELS) for part in parts}
 
 
@@ -40,9 +47,16 @@ def test_every_part_has_a_level() -> None:
     assert {part_of(path) for path in ROOT.rglob("*.py")} == set(LEVEL)
 
 
-def test_the_map_says_what_each_room_is_for() -> None:
-    for room, line in MAP:
-        documented = ast.get_docstring(ast.parse((ROOT / room / "__init__.py").read_text()))
+def test_test_folders_mirror_the_packages() -> None:
+    folders = {
+        path.parent.relative_to(Path(__file__).parent).parts[0] for path in Path(__file__).parent.glob("*/**/test_*.py")
+    }
+    assert folders - {"benchmarks", "differential", "docs", "frozen"} == set(PACKAGES)
+
+
+def test_contributing_describes_each_package_as_its_docstring_does() -> None:
+    for package, line in MAP:
+        documented = ast.get_docstring(ast.parse((ROOT / package / "__init__.py").read_text()))
         assert documented is not None
         assert documented.splitlines()[0] == line
 
@@ -54,7 +68,7 @@ def test_imports_run_one_way() -> None:
         for path in ROOT.rglob("*.py")
         if path != ROOT / "__init__.py"  # which names what a program may use, and imports it when it is looked up
         for name in imported_parts(path)
-        if name != part_of(path) and LEVEL[name] >= LEVEL[part_of(path)]
+        if LEVEL[name] > LEVEL[part_of(path)]
     ]
     assert not wrong, wrong
 

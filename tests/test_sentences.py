@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 from anabranch.errors import DataError, UsageError, flag
-from anabranch.notices import Notice, notice
-from anabranch.wording import quoted
+from anabranch.utils.formatting import quoted
+from anabranch.utils.notices import Notice, notice
 
 
 @pytest.mark.parametrize("kind", [UsageError, DataError])

@@ -3,8 +3,8 @@
 import threading
 import warnings
 
-from anabranch.global_state import exclusive
-from anabranch.notices import notice
+from anabranch.utils.global_state import exclusive
+from anabranch.utils.notices import notice
 
 
 def test_warning_is_not_lost_while_another_thread_ignores_warnings() -> None:

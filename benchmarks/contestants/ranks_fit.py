@@ -9,7 +9,7 @@ import sys
 import anabranch
 from anabranch.optim import Rule
 from anabranch.strategies.catalogue import strategy
-from anabranch.system.started import own_rank
+from anabranch.utils.launch_info import own_rank
 from harness.networks import BATCH, MOMENTUM, RATE, build, digits
 from harness.rank import Clock, Work, take_turns
 

@@ -6,7 +6,7 @@ import sys
 from collections.abc import Mapping, Sequence
 from typing import Protocol
 
-from anabranch.system.launch import find_mpirun, mpirun_command
+from anabranch.utils.launch import find_mpirun, mpirun_command
 from harness.rig import AS_ROOT, HOSTS, Rig
 from harness.team import harness_path
 

@@ -6,10 +6,21 @@ What a program may use is here, and imported when it is looked up: `import anabr
 import importlib
 from typing import TYPE_CHECKING, Any
 
+from anabranch._aliases import ALIASES, install_aliases
+
 if TYPE_CHECKING:
+    from anabranch.api.density import Density as Density
+    from anabranch.api.fit import fit as fit
+    from anabranch.api.loop import mpi as mpi
+    from anabranch.api.loop import simulated as simulated
+    from anabranch.api.loop import task as task
+    from anabranch.api.predictor import Predictor as Predictor
+    from anabranch.api.result import Epoch as Epoch
+    from anabranch.api.result import Fit as Fit
+    from anabranch.api.spread.interface import Spread as Spread
+    from anabranch.api.spread.interface import spread as spread
     from anabranch.cli.from_python import compare as compare
     from anabranch.comm import Communicator as Communicator
-    from anabranch.comparison.result import Comparison as Comparison
     from anabranch.data import Dataset as Dataset
     from anabranch.data import load as load
     from anabranch.estimators import BernoulliRBM as BernoulliRBM
@@ -17,18 +28,9 @@ if TYPE_CHECKING:
     from anabranch.estimators import DBNClassifier as DBNClassifier
     from anabranch.estimators import MLPClassifier as MLPClassifier
     from anabranch.estimators import MLPRegressor as MLPRegressor
-    from anabranch.evaluation.partition import LogPartition as LogPartition
-    from anabranch.evaluation.partition import log_partition as log_partition
-    from anabranch.finished.density import Density as Density
-    from anabranch.finished.predictor import Predictor as Predictor
-    from anabranch.fitting import Epoch as Epoch
-    from anabranch.fitting import Fit as Fit
-    from anabranch.fitting import Spread as Spread
-    from anabranch.fitting import fit as fit
-    from anabranch.fitting import mpi as mpi
-    from anabranch.fitting import simulated as simulated
-    from anabranch.fitting import spread as spread
-    from anabranch.fitting import task as task
+    from anabranch.experiments.comparison.result import Comparison as Comparison
+    from anabranch.objectives.evaluation.partition import LogPartition as LogPartition
+    from anabranch.objectives.evaluation.partition import log_partition as log_partition
     from anabranch.optim import Rule as Rule
     from anabranch.strategies import ADMM as ADMM
     from anabranch.strategies import BMUF as BMUF
@@ -65,7 +67,10 @@ _STRATEGIES = (
     *("Hogwild", "PostLocal", "ProjectAdam", "SampledAveraging", "Sandblaster", "Strategy", "Task"),
 )
 _PUBLIC = {
-    **dict.fromkeys(("Epoch", "Fit", "Spread", "fit", "mpi", "simulated", "spread", "task"), "anabranch.fitting"),
+    "fit": "anabranch.api.fit",
+    **dict.fromkeys(("Epoch", "Fit"), "anabranch.api.result"),
+    **dict.fromkeys(("Spread", "spread"), "anabranch.api.spread.interface"),
+    **dict.fromkeys(("mpi", "simulated", "task"), "anabranch.api.loop"),
     **dict.fromkeys(
         ("BernoulliRBM", "CNNClassifier", "DBNClassifier", "MLPClassifier", "MLPRegressor"), "anabranch.estimators"
     ),
@@ -73,17 +78,21 @@ _PUBLIC = {
     **dict.fromkeys(("Dataset", "load"), "anabranch.data"),
     **dict.fromkeys(("Batch", "Step"), "anabranch.types"),
     "Communicator": "anabranch.comm",
-    "Predictor": "anabranch.finished.predictor",
+    "Predictor": "anabranch.api.predictor",
     "compare": "anabranch.cli.from_python",
-    "Comparison": "anabranch.comparison.result",
-    "Density": "anabranch.finished.density",
-    **dict.fromkeys(("LogPartition", "log_partition"), "anabranch.evaluation.partition"),
+    "Comparison": "anabranch.experiments.comparison.result",
+    "Density": "anabranch.api.density",
+    **dict.fromkeys(("LogPartition", "log_partition"), "anabranch.objectives.evaluation.partition"),
     "Rule": "anabranch.optim",
 }
 """Where each public name is found."""
 
+install_aliases()
+
 
 def __getattr__(name: str) -> Any:
+    if name in ALIASES:
+        return importlib.import_module(f"anabranch.{name}")
     if name not in _PUBLIC:
         raise AttributeError(f"module 'anabranch' has no attribute '{name}'")
     return getattr(importlib.import_module(_PUBLIC[name]), name)

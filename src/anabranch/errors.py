@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from anabranch.wording import quoted, visible
+from anabranch.utils.formatting import quoted, visible
 
 _OPTION = re.compile("\0([a-z_]+)(?:=([^\0]*))?\0")  # as `flag` marks it: no path and no argument holds a zero byte
 _A_FOLDER = "resume"  # the option whose value is one in commands, and True in programs

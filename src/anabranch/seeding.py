@@ -8,7 +8,7 @@ import numpy as np
 import torch
 from numpy.random.mtrand import get_bit_generator, set_bit_generator
 
-from anabranch.global_state import exclusive
+from anabranch.utils.global_state import exclusive
 
 _UINT64 = 1 << 64
 _CPU = torch.device("cpu")

@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 from anabranch.cli.main import main
-from anabranch.records.journal import RunJournal
+from anabranch.training.journal import RunJournal
 
 EXAMPLES, WIDTH, CLASSES = 60, 16, 3  # 48 of them train
 SIZES = ["--batch-size", "8", "--finetune-batch-size", "8", "--threads", "1"]

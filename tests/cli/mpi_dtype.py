@@ -3,8 +3,8 @@
 import sys
 
 from anabranch.cli.main import main
-from anabranch.system.started import own_rank
 from anabranch.training import device
+from anabranch.utils.launch_info import own_rank
 
 FAST, SLOW = device.Rates(float32=100.0, bfloat16=200.0), device.Rates(float32=100.0, bfloat16=50.0)
 

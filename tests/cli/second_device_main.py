@@ -16,14 +16,14 @@ from anabranch.models import RBM, mlp
 from anabranch.objectives import back_propagation
 from anabranch.objectives.layerwise import contrastive_divergence, denoising
 from anabranch.optim import Rule
-from anabranch.options.config import Config, Device
-from anabranch.options.tables import updated
-from anabranch.records.folder import RunFolder
-from anabranch.records.progress import Silence
+from anabranch.training.backend import drive
+from anabranch.training.config.schema import Config, Device
+from anabranch.training.config.tables import updated
 from anabranch.training.data import load_data
-from anabranch.training.drive import drive
+from anabranch.training.folder import RunFolder
 from anabranch.training.input_types import id_finder
 from anabranch.training.placed import placed
+from anabranch.training.progress import Silence
 from anabranch.training.resolve import resolve
 from anabranch.training.run import UserObjects
 from anabranch.training.world import with_world

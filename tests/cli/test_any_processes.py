@@ -17,10 +17,10 @@ from test_restarts import DYING
 from anabranch.cli.main import main
 from anabranch.cli.restarting import restarting
 from anabranch.errors import RunLost
-from anabranch.records import polling
-from anabranch.records.journal import RunJournal
 from anabranch.strategies.catalogue import CATALOGUE, SELF_CONTAINED
-from anabranch.system import watchdog
+from anabranch.training import polling
+from anabranch.training.journal import RunJournal
+from anabranch.utils import watchdog
 
 pytestmark = pytest.mark.usefixtures("warm_python")
 RUN = ["--workers", "3", "--batch-size", "4", "--epochs", "2", "--threads", "1"]
@@ -109,7 +109,7 @@ def test_the_others_take_over_from_the_first_process(data, tmp_path, capfd, monk
 
 
 def test_the_watchdog_kills_who_is_frozen_and_not_who_sleeps():
-    program = "import os, time\nfrom anabranch.system.watchdog import watched\nwith watched(): "
+    program = "import os, time\nfrom anabranch.utils.watchdog import watched\nwith watched(): "
     bodies = f"os.kill(os.getpid(), {signal.SIGSTOP:d})", f"time.sleep({watchdog.SILENT_SECONDS + 1.5})"
     started = [subprocess.Popen([sys.executable, "-c", program + body]) for body in bodies]
     assert [process.wait() for process in started] == [-signal.SIGKILL, 0]

@@ -15,7 +15,7 @@ import pytest
 from cli_helpers import TINY, broken_off, checkpoints, record, resume, sentence, summary, train, write_data
 
 from anabranch.cli.main import main
-from anabranch.system import launch
+from anabranch.utils import launch
 
 Captured = pytest.CaptureFixture[str]
 LONG = ["--epochs", "200", "--finetune-epochs", "0", "--checkpoint-seconds", "0.2"]

@@ -24,7 +24,7 @@ from cli_helpers import (
 )
 
 from anabranch.cli.main import main
-from anabranch.records.checkpoint import load_newest
+from anabranch.training.checkpoint import load_newest
 
 Captured = pytest.CaptureFixture[str]
 

@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 from anabranch.cli.main import main
-from anabranch.options.config import Config
-from anabranch.options.tables import read_toml
+from anabranch.training.config.schema import Config
+from anabranch.training.config.tables import read_toml
 
 TINY = ["--model", "mlp:64-10", "--epochs", "1", "--seeds", "1", "--budget", "1", "--strategies", "averaging --every 4"]
 Captured = pytest.CaptureFixture[str]

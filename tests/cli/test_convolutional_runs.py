@@ -14,9 +14,9 @@ from anabranch.data import load
 from anabranch.data.sharding import epoch_batches
 from anabranch.models.convolutional import Convolutional, network
 from anabranch.optim import Rule
-from anabranch.records.folder import RunFolder
 from anabranch.seeding import generator
-from anabranch.system.tensorfile import tensors_from
+from anabranch.training.folder import RunFolder
+from anabranch.utils.tensorfile import tensors_from
 
 SHORT = ["--epochs", "2", "--batch-size", "8", "--threads", "1"]
 

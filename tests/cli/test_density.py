@@ -11,7 +11,7 @@ import pytest
 import anabranch
 from anabranch.cli.main import main
 
-pytestmark = pytest.mark.filterwarnings("ignore::anabranch.notices.Notice")
+pytestmark = pytest.mark.filterwarnings("ignore::anabranch.utils.notices.Notice")
 RBM = "train --model dbn:64-8 --finetune-epochs 0 --epochs 3 --subsample 0.3 --likelihood-each 2 --out run"
 
 

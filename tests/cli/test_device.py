@@ -9,7 +9,7 @@ import tomli_w
 from cli_helpers import broken_off, resume, sentence, summary, train, write_pictures
 from devices import GPU
 
-from anabranch.system import gpus
+from anabranch.utils import gpus
 
 Captured = pytest.CaptureFixture[str]
 KINDS = {

@@ -16,8 +16,8 @@ from anabranch.cli.figures import judgement_data, judgement_lines
 from anabranch.cli.main import main
 from anabranch.data import load
 from anabranch.data.labels import numbers
-from anabranch.evaluation.judgement import Judgement
-from anabranch.records.folder import RunFolder
+from anabranch.objectives.evaluation.judgement import Judgement
+from anabranch.training.folder import RunFolder
 
 Captured = pytest.CaptureFixture[str]
 

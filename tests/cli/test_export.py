@@ -12,8 +12,8 @@ from onnx.reference import ReferenceEvaluator
 from safetensors.torch import load_file
 from torch import Tensor
 
+from anabranch.api.loading import read_trained
 from anabranch.cli.main import main
-from anabranch.finished.trained import read_trained
 
 Captured = pytest.CaptureFixture[str]
 X = torch.rand(7, 16, generator=torch.Generator().manual_seed(1))

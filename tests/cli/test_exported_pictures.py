@@ -13,8 +13,8 @@ from onnx.reference import ReferenceEvaluator
 from safetensors.torch import load_file, save_file
 from torch import Tensor
 
+from anabranch.api.loading import read_trained
 from anabranch.cli.main import main
-from anabranch.finished.trained import read_trained
 
 LOCAL = "local4@3p1s2-norm3a0.01-avg3s2-conv4@2-6-dropout0.5"
 RUNS = {

@@ -11,8 +11,8 @@ from sklearn.datasets import load_breast_cancer, load_wine
 
 import anabranch
 from anabranch.cli.main import main
-from anabranch.notices import Notice
 from anabranch.strategies import CATALOGUE
+from anabranch.utils.notices import Notice
 
 LOADERS = {"wine": load_wine, "cancer": load_breast_cancer}
 GUESSING = {"wine": 0.6, "cancer": 0.37}

@@ -30,9 +30,9 @@ from safetensors.torch import load_file
 
 from anabranch import __version__
 from anabranch.cli.main import main
-from anabranch.records.progress import Bars, Plain
-from anabranch.records.summary import weights_sha256
 from anabranch.strategies import EpochReport
+from anabranch.training.progress import Bars, Plain
+from anabranch.training.summary import weights_sha256
 from anabranch.types import Step
 
 Captured = pytest.CaptureFixture[str]
@@ -216,7 +216,7 @@ def test_resumed_tasks_say_what_was_done_before(
 
 def test_lines_of_long_runs_come_now_and_then(capsys: Captured, monkeypatch: pytest.MonkeyPatch) -> None:
     now = 0.0
-    monkeypatch.setattr("anabranch.records.progress.time.monotonic", lambda: now)
+    monkeypatch.setattr("anabranch.training.progress.time.monotonic", lambda: now)
     plain = Plain(Console())
     plain.start("layer 1", 20, 5, 0)
     for epoch in range(20):

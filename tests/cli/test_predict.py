@@ -17,7 +17,7 @@ import anabranch
 from anabranch.cli.main import main
 from anabranch.errors import DataError, UsageError
 
-pytestmark = pytest.mark.filterwarnings("ignore::anabranch.notices.Notice")
+pytestmark = pytest.mark.filterwarnings("ignore::anabranch.utils.notices.Notice")
 
 
 @pytest.fixture(autouse=True)

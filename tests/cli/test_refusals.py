@@ -27,8 +27,8 @@ from cli_helpers import (
 
 from anabranch.cli.main import refusal
 from anabranch.errors import AnabranchError, UsageError
-from anabranch.records.checkpoint import numbered
-from anabranch.system.files import write_text
+from anabranch.training.checkpoint import numbered
+from anabranch.utils.files import write_text
 
 Captured = pytest.CaptureFixture[str]
 

@@ -28,7 +28,7 @@ from cli_helpers import (
 )
 from safetensors.torch import load_file
 
-from anabranch.records.folder import RunFolder
+from anabranch.training.folder import RunFolder
 
 RUNS = {
     "single": [],

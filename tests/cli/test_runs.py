@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 from anabranch.cli.main import main
-from anabranch.records.cleaning import delete, waste_of
-from anabranch.records.folder import RunFolder
-from anabranch.records.listing import files_in, read_run
+from anabranch.training.cleaning import delete, waste_of
+from anabranch.training.folder import RunFolder
+from anabranch.training.listing import files_in, read_run
 
 Captured = pytest.CaptureFixture[str]
 

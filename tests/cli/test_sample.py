@@ -12,9 +12,9 @@ from matplotlib import image
 from safetensors import safe_open
 from safetensors.torch import load_file
 
+from anabranch.api.loading import read_trained
 from anabranch.cli.main import main
 from anabranch.cli.sample import picture_shape
-from anabranch.finished.trained import read_trained
 
 Captured = pytest.CaptureFixture[str]
 SHORT = ["--steps", "50"]

@@ -11,9 +11,9 @@ import pytest
 from cli_helpers import TINY, broken_off, record, sentence, summary, write_data
 
 from anabranch.cli.main import main
-from anabranch.simulate.trace import sums
+from anabranch.simulation.trace import sums
 
-SCHEMA = Path(__file__).parent.parent / "simulate" / "trace_schema.json"
+SCHEMA = Path(__file__).parent.parent / "simulation" / "trace_schema.json"
 Captured = pytest.CaptureFixture[str]
 
 CLUSTER = """
@@ -268,7 +268,7 @@ def test_ctrl_c_while_only_time_is_asked_for(tmp_path: Path, monkeypatch: pytest
     def interrupted(*_: object) -> None:
         raise KeyboardInterrupt
 
-    monkeypatch.setattr("anabranch.simulate.timing.Timing.run", interrupted)
+    monkeypatch.setattr("anabranch.simulation.timing.Timing.run", interrupted)
     common = ["simulate", "--data", write_data(tmp_path), *TINY, "--out", str(tmp_path / "sweep"), "--workers", "2"]
     assert sentence(capsys, 130, *common, "--timing-only") == (
         "stopped; a run for its time alone keeps nothing: start it again."

@@ -7,7 +7,7 @@ import pytest
 from cli_helpers import write_slow_cluster
 
 from anabranch.cli.main import main
-from anabranch.report.wanted import PAGES
+from anabranch.experiments.report.wanted import PAGES
 
 MODEL = "mlp:16-1500-3"
 SLOW = ["--cluster", "slow.toml"]

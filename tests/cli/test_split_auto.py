@@ -8,8 +8,8 @@ import pytest
 from cli_helpers import CLASSES, WIDTH, write_data, write_slow_cluster
 
 from anabranch.cli.main import main
-from anabranch.options.config import Config
-from anabranch.records.folder import RunFolder, saved_config
+from anabranch.training.config.schema import Config
+from anabranch.training.folder import RunFolder, saved_config
 
 MODEL = f"mlp:{WIDTH}-1500-{CLASSES}"
 AUTO = ["--model", MODEL, "--strategy", "allreduce", "--batch-size", "3", "--epochs", "1", "--split", "auto"]

@@ -8,12 +8,12 @@ import torch
 from cli_helpers import summary, train, write_data
 from torch import nn
 
+from anabranch.api.loading import read_trained
+from anabranch.api.selection import own_part
 from anabranch.errors import CheckpointError, UsageError
-from anabranch.evaluation.measures import classification_error
-from anabranch.finished.selection import own_part
-from anabranch.finished.trained import read_trained
-from anabranch.options.config import Config
-from anabranch.options.tables import read_toml
+from anabranch.objectives.evaluation.measures import classification_error
+from anabranch.training.config.schema import Config
+from anabranch.training.config.tables import read_toml
 
 
 @pytest.fixture(scope="module")

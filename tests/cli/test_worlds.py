@@ -17,7 +17,7 @@ import pytest
 from cli_helpers import TINY, assert_same_result, broken_off, checkpoints, resume, train, write_data
 
 from anabranch.cli.main import main
-from anabranch.system import launch
+from anabranch.utils import launch
 
 Captured = pytest.CaptureFixture[str]
 PYTHON = sys.executable  # itself, and not `warm_python`, where a rank looks for mpirun above it

@@ -11,7 +11,7 @@ import torch
 
 import anabranch
 from anabranch.comm.base import Communicator
-from anabranch.strategies.own_pace.meeting import together
+from anabranch.strategies.parameter_server.meeting import together
 
 SECONDS = 1.0
 

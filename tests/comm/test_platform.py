@@ -10,8 +10,8 @@ import torch
 from launching import find_mpirun, run_mpi
 
 from anabranch.comm import mapped, shared_reduce
-from anabranch.system import shared_memory, started
-from anabranch.system.reports import Report
+from anabranch.utils import launch_info, shared_memory
+from anabranch.utils.reports import Report
 
 needs_mpi = pytest.mark.skipif(find_mpirun() is None, reason="no mpirun")
 
@@ -88,10 +88,10 @@ def test_barriers_are_fenced_on_weakly_ordered_processors(monkeypatch):
 
 @pytest.mark.parametrize(("value", "expected"), [("0", False), ("1", True)])
 def test_staging_through_the_host_can_be_forced(value, expected, monkeypatch):
-    monkeypatch.setattr(started, "mpi_library", lambda: "libmpi.so")
-    monkeypatch.setattr(started.ctypes, "CDLL", MagicMock())
+    monkeypatch.setattr(launch_info, "mpi_library", lambda: "libmpi.so")
+    monkeypatch.setattr(launch_info.ctypes, "CDLL", MagicMock())
     monkeypatch.setenv("ANABRANCH_CUDA_AWARE_MPI", value)
-    assert started.is_cuda_aware.__wrapped__() == expected
+    assert launch_info.is_cuda_aware.__wrapped__() == expected
 
 
 @needs_mpi

@@ -7,7 +7,7 @@ import pytest
 
 from anabranch.data.labels import as_learnt, named, number, numbers, plain
 from anabranch.errors import DataError
-from anabranch.notices import Notice
+from anabranch.utils.notices import Notice
 
 
 @pytest.mark.parametrize(

@@ -65,7 +65,7 @@ def bits(dataset: Dataset) -> list[Any]:
 
 
 @pytest.mark.slow
-@pytest.mark.filterwarnings("ignore::anabranch.notices.Notice")  # MATLAB's order was turned
+@pytest.mark.filterwarnings("ignore::anabranch.utils.notices.Notice")  # MATLAB's order was turned
 @pytest.mark.parametrize("kind", [kind for kind in SAVED if kind != "csv"])
 def test_every_format_has_the_same_bits(kind: str, table: tuple[Array, Array], tmp_path: Path) -> None:
     for name in ("csv", kind):

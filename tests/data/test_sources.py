@@ -17,7 +17,7 @@ from sklearn.datasets import load_digits
 from anabranch.data import SOURCES, Rules, check_unit_interval, load
 from anabranch.data.sources import in_memory, load_unscaled
 from anabranch.errors import DataError, UsageError
-from anabranch.notices import Notice
+from anabranch.utils.notices import Notice
 
 HOME = os.environ.get("ANABRANCH_DATA")
 needs_real_data = pytest.mark.skipif(not HOME, reason="ANABRANCH_DATA is not set: no folder with the real data")

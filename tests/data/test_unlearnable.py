@@ -10,7 +10,7 @@ import torch
 
 from anabranch.data import Dataset, Examples, load
 from anabranch.data.magnitude import tell_absent_classes, tell_large_targets, tell_regression
-from anabranch.notices import Notice
+from anabranch.utils.notices import Notice
 
 
 def dataset(train: list[int], test: list[int]) -> Dataset:

@@ -15,7 +15,7 @@ import anabranch
 from anabranch.cli.main import main
 from anabranch.errors import DivergedError, Interrupted, UsageError
 from anabranch.models.state import state_tensors
-from anabranch.records.summary import weights_sha256
+from anabranch.training.summary import weights_sha256
 
 DATA = ZOO["plain"].data()
 ASYNCHRONOUS = ["downpour", "easgd", "hogwild", "project-adam", "decoupled-diloco"]

@@ -8,7 +8,7 @@ import re
 import sys
 import tempfile
 
-from anabranch.system.launch import find_mpirun, mpirun_command
+from anabranch.utils.launch import find_mpirun, mpirun_command
 
 REAL_PATH = "STANDINS_REAL_PATH"
 """Environment variable: the PATH of the tests."""

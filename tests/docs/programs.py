@@ -26,7 +26,7 @@ from understood import understood
 from anabranch.cli.main import main
 from anabranch.data.sources import _digits_table
 from anabranch.errors import UsageError
-from anabranch.system.launch import find_mpirun
+from anabranch.utils.launch import find_mpirun
 
 _DIGITS = _digits_table()
 

@@ -20,7 +20,7 @@ from anabranch.objectives import Precision
 
 @dataclass(frozen=True)
 class WithoutCells:
-    """A paper whose cells are looked at, and then left out: they take hours (tests/experiments runs cells)."""
+    """A paper whose cells are looked at, and then left out: they take hours (tests/experiments/papers runs cells)."""
 
     whole: Paper
     seen: list[Cell]

@@ -23,9 +23,9 @@ from shell import Command, NeedsShell, commands
 from stage import Stage
 from warm_python import python
 
-from anabranch.cluster import load_cluster
-from anabranch.options.config import Config
-from anabranch.options.tables import read_toml
+from anabranch.simulation.cluster import load_cluster
+from anabranch.training.config.schema import Config
+from anabranch.training.config.tables import read_toml
 
 NO_CODE = ("text", "{toctree}", "{include}", "{literalinclude}", "{eval-rst}")
 """Languages of blocks in which nothing is run; any other directive needs a rule, too."""

@@ -11,9 +11,9 @@ from markdown_pages import read as read_page
 from running import run_page
 
 import anabranch
-from anabranch.fields import options_of
 from anabranch.optim import DEFAULT_RULE
 from anabranch.strategies import CATALOGUE, DiLoCo, Elastic, ElasticSync, PostLocal, SampledAveraging
+from anabranch.utils.fields import options_of
 
 FOLDER = "docs/algorithms"
 expanded = runpy.run_path(str(ROOT / "docs/algorithm_pages.py"))["expanded"]

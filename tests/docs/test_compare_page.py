@@ -8,7 +8,7 @@ from understood import understood
 
 from anabranch.cli.compare import CompareArguments
 from anabranch.cli.options import parse
-from anabranch.comparison.terms import contenders
+from anabranch.experiments.comparison.terms import contenders
 
 PAGE = "docs/compare.md"
 

@@ -3,12 +3,12 @@
 from markdown_pages import read
 from running import Ran
 
-from anabranch.evaluation.judgement import MOST_CLASSES, MOST_MISTAKES
-from anabranch.records.features import MOST_LAYERS, MOST_MAPS, MOST_PIXELS
-from anabranch.records.gallery import GIBBS_STEPS, SHOWN
-from anabranch.report.html import packed_library
-from anabranch.report.layers import MOST_FIELDS
-from anabranch.report.wanted import PAGES
+from anabranch.experiments.report.html import packed_library
+from anabranch.experiments.report.layers import MOST_FIELDS
+from anabranch.experiments.report.wanted import PAGES
+from anabranch.objectives.evaluation.judgement import MOST_CLASSES, MOST_MISTAKES
+from anabranch.training.features import MOST_LAYERS, MOST_MAPS, MOST_PIXELS
+from anabranch.training.gallery import GIBBS_STEPS, SHOWN
 
 PAGE = "docs/report.md"
 

@@ -7,8 +7,8 @@ from running import Ran
 from understood import understood
 
 from anabranch.cli.options import SimulateArguments
-from anabranch.cluster import load_cluster
-from anabranch.cluster.toml import shipped
+from anabranch.simulation.cluster import load_cluster
+from anabranch.simulation.cluster.toml import shipped
 
 PAGE = "docs/simulation.md"
 

@@ -7,7 +7,7 @@ import tyro
 from anabranch.cli.compare import CompareArguments
 from anabranch.cli.options import Arguments, SimulateArguments, parse
 from anabranch.cli.split import SplitArguments
-from anabranch.comparison.terms import contenders
+from anabranch.experiments.comparison.terms import contenders
 
 KINDS: dict[str, type[Arguments]] = {"train": Arguments, "simulate": SimulateArguments, "compare": CompareArguments}
 

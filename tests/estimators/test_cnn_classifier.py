@@ -15,8 +15,8 @@ from sklearn.model_selection import cross_val_score
 from anabranch import CNNClassifier
 from anabranch.cli.main import main
 from anabranch.data import load
-from anabranch.notices import Notice
 from anabranch.strategies import Averaging
+from anabranch.utils.notices import Notice
 
 _CHANCE = np.random.RandomState(3)
 NUMBERS = np.arange(90) % 3

@@ -12,9 +12,9 @@ from sklearn.exceptions import NotFittedError
 
 from anabranch import BernoulliRBM, DBNClassifier, MLPClassifier
 from anabranch.errors import AnabranchError, DivergedError
-from anabranch.notices import Notice
 from anabranch.optim import Rule
 from anabranch.strategies import Averaging, Downpour, Hosting
+from anabranch.utils.notices import Notice
 
 RBM = BernoulliRBM(4, n_iter=2, random_state=0)
 MLP = MLPClassifier((4,), max_iter=2, random_state=0)
@@ -108,7 +108,7 @@ def test_a_parameter(estimator: BaseEstimator, wrong: dict[str, Any], kind: type
     assert "--" not in str(caught.value)
 
 
-@pytest.mark.filterwarnings("ignore::anabranch.notices.Notice")
+@pytest.mark.filterwarnings("ignore::anabranch.utils.notices.Notice")
 @pytest.mark.parametrize("estimator", [RBM, MLP, DBN], ids=["RBM", "MLP", "DBN"])
 def test_divergence_names_the_rates_that_may_be_lowered(estimator: BaseEstimator) -> None:
     steep = clone(estimator).set_params(learning_rate=1e30)
@@ -118,7 +118,7 @@ def test_divergence_names_the_rates_that_may_be_lowered(estimator: BaseEstimator
     assert isinstance(caught.value.__cause__, DivergedError)
 
 
-@pytest.mark.filterwarnings("ignore::anabranch.notices.Notice")
+@pytest.mark.filterwarnings("ignore::anabranch.utils.notices.Notice")
 def test_divergence_of_one_step() -> None:
     with pytest.raises(ValueError, match="BernoulliRBM diverged"):
         clone(RBM).set_params(learning_rate=1e300).partial_fit(CLOUDS * 1e300)
@@ -141,7 +141,7 @@ def test_an_rbm_that_has_not_learnt(method: str) -> None:
         getattr(clone(RBM), method)(CLOUDS)
 
 
-@pytest.mark.filterwarnings("ignore::anabranch.notices.Notice")
+@pytest.mark.filterwarnings("ignore::anabranch.utils.notices.Notice")
 @pytest.mark.parametrize("estimator", [RBM, MLP, DBN], ids=["RBM", "MLP", "DBN"])
 def test_a_fit_that_failed_leaves_what_was_learnt_before(estimator: BaseEstimator) -> None:
     """From other classes, and other features; by a wrong parameter, and by divergence."""

@@ -51,7 +51,7 @@ def test_a_search_goes_through_strategies(classifier: MLPClassifier | DBNClassif
     np.testing.assert_array_equal(search.predict_proba(CLOUDS), alone.predict_proba(CLOUDS))
 
 
-@pytest.mark.filterwarnings("ignore::anabranch.notices.Notice")
+@pytest.mark.filterwarnings("ignore::anabranch.utils.notices.Notice")
 def test_failures_of_a_search_can_be_read() -> None:
     with pytest.raises(ValueError, match="MLPClassifier diverged"):
         cross_val_score(

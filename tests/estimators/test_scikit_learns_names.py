@@ -39,7 +39,9 @@ def scores(program: str) -> list[float]:
 
 
 @pytest.mark.slow
-@pytest.mark.filterwarnings("ignore::anabranch.notices.Notice")  # pixels that are hardly ever set are large when scaled
+@pytest.mark.filterwarnings(
+    "ignore::anabranch.utils.notices.Notice"
+)  # pixels that are hardly ever set are large when scaled
 def test_a_program_runs_with_only_its_import_changed() -> None:
     theirs, ours = scores(PROGRAM), scores(PROGRAM.replace("sklearn.neural_network", "anabranch"))
     assert all(mine >= its - 0.015 for mine, its in zip(ours, theirs, strict=True)), (ours, theirs)

@@ -49,7 +49,7 @@ def expected_failures(estimator: BaseEstimator) -> dict[str, str]:
 
 
 @pytest.mark.slow
-@pytest.mark.filterwarnings("ignore::anabranch.notices.Notice")  # their data are not scaled
+@pytest.mark.filterwarnings("ignore::anabranch.utils.notices.Notice")  # their data are not scaled
 @parametrize_with_checks(SMALL, expected_failed_checks=expected_failures)  # type: ignore[untyped-decorator]
 def test_it_passes(estimator: BaseEstimator, check: Callable[[BaseEstimator], Any]) -> None:
     try:

@@ -15,13 +15,13 @@ from anabranch.comm.mpi import MpiCommunicator
 from anabranch.data import Examples, shard
 from anabranch.objectives import Objective
 from anabranch.optim import Rule
-from anabranch.server.client import Client
-from anabranch.server.messages import Kind, RequestHeader
-from anabranch.server.update import Add, Put, Update
 from anabranch.strategies import FixedEpochs, Hosting, Shard, Silent, Task
-from anabranch.strategies.own_pace.plan import Plan
-from anabranch.strategies.own_pace.replica import Replica
-from anabranch.strategies.own_pace.run import asynchronous
+from anabranch.strategies.parameter_server.client import Client
+from anabranch.strategies.parameter_server.messages import Kind, RequestHeader
+from anabranch.strategies.parameter_server.plan import Plan
+from anabranch.strategies.parameter_server.replica import Replica
+from anabranch.strategies.parameter_server.run import asynchronous
+from anabranch.strategies.parameter_server.update import Add, Put, Update
 from anabranch.types import Batch, Step
 
 TIMES, LENGTH, EXAMPLES = 200, 3000, 64

@@ -15,7 +15,7 @@ from anabranch.comm.mpi import MpiCommunicator
 from anabranch.comm.mpi.world import leave
 from anabranch.optim import Rule
 from anabranch.strategies import Downpour, FixedEpochs, Hosting, Task
-from anabranch.strategies.own_pace import Replica
+from anabranch.strategies.parameter_server import Replica
 from anabranch.testing.tasks import TrafficJournal, make_shard, train_on
 from anabranch.types import Step
 

@@ -7,13 +7,13 @@ from dataclasses import dataclass
 
 from anabranch.comm.base import Communicator
 from anabranch.experiments import processes
-from anabranch.fields import check_ranges, option
 from anabranch.optim import DEFAULT_RULE, Rule
 from anabranch.strategies import CATALOGUE, Task
 from anabranch.strategies.declaration import declaration_of, declared
 from anabranch.strategies.judged import mean_of
 from anabranch.strategies.rounds import Rounds
 from anabranch.types import Step
+from anabranch.utils.fields import check_ranges, option
 
 
 @declared("tethered", "replicas learn alone, tied to their mean", plain=True)
@@ -46,7 +46,9 @@ class Tethered:
 
 entry = declaration_of(Tethered)
 assert entry is not None
-assert "anabranch.options.parallel" not in sys.modules  # which makes the options, once, of what the catalogue has
+assert (
+    "anabranch.training.config.parallel" not in sys.modules
+)  # which makes the options, once, of what the catalogue has
 CATALOGUE[entry.name] = entry
 
 from anabranch.cli import preloaded  # noqa: E402, F401 # for the runs of a comparison, which are forked

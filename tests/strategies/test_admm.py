@@ -10,10 +10,10 @@ from torch.nn import functional as F
 import anabranch
 from anabranch.errors import UsageError
 from anabranch.optim import Rule
-from anabranch.records.summary import weights_sha256
 from anabranch.strategies import ADMM, Allreduce
 from anabranch.strategies.tied import DISTANCE, Course
 from anabranch.strategies.ties import Tie, memory, proximal, visit
+from anabranch.training.summary import weights_sha256
 
 BETA, STRIDE = 0.7, 0.3
 

@@ -14,7 +14,6 @@ from anabranch.comm.simulated import SimulatedCommunicator
 from anabranch.objectives import Objective
 from anabranch.optim import Rule
 from anabranch.seeding import derive_seed
-from anabranch.server.update import Add, Put
 from anabranch.strategies import (
     Allreduce,
     Downpour,
@@ -30,9 +29,10 @@ from anabranch.strategies import (
     Task,
 )
 from anabranch.strategies.elastic import stretch
-from anabranch.strategies.own_pace.plan import Plan
-from anabranch.strategies.own_pace.replica import Replica
-from anabranch.strategies.own_pace.run import asynchronous
+from anabranch.strategies.parameter_server.plan import Plan
+from anabranch.strategies.parameter_server.replica import Replica
+from anabranch.strategies.parameter_server.run import asynchronous
+from anabranch.strategies.parameter_server.update import Add, Put
 from anabranch.testing.checks import StoppingJournal
 from anabranch.testing.tasks import Quadratic, TrafficJournal, classifier, make_shard, pcd, quadratic, rbm, train
 from anabranch.types import Batch, Step

@@ -17,7 +17,7 @@ from anabranch.strategies import Downpour, Hosting, Strategy
 from anabranch.strategies.project_adam import ProjectAdam
 from anabranch.strategies.sandblaster import Sandblaster
 from anabranch.testing import own_pace
-from anabranch.testing.deaths import Links, Schedule
+from anabranch.testing.failures import Links, Schedule
 from anabranch.testing.tasks import classifier, make_shard, train_on
 
 SCHEDULES = 60

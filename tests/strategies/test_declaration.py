@@ -15,14 +15,14 @@ import pytest
 
 from anabranch.comm.base import Communicator
 from anabranch.errors import UsageError
-from anabranch.fields import option, options_of
 from anabranch.optim import Rule
-from anabranch.options.config import Config, ParallelOptions
-from anabranch.options.parallel import strategy_fields
 from anabranch.strategies import BMUF, CATALOGUE, Task, strategy
 from anabranch.strategies.catalogue import Options, entry_of
 from anabranch.strategies.declaration import declaration_of, declared
+from anabranch.training.config.parallel import strategy_fields
+from anabranch.training.config.schema import Config, ParallelOptions
 from anabranch.types import Step
+from anabranch.utils.fields import option, options_of
 
 TINY = "--model mlp:64-8-10 --epochs 1 --workers 2 --threads 1"
 COMMANDS = {

@@ -6,7 +6,6 @@ import pytest
 import torch
 
 import anabranch
-from anabranch.cluster import Failure, Straggling, load_cluster
 from anabranch.comm.compression.low_rank import LowRankMean
 from anabranch.comm.simulated import SimulatedWorld
 from anabranch.data import Examples
@@ -16,8 +15,8 @@ from anabranch.errors import UsageError
 from anabranch.models import mlp
 from anabranch.objectives import BackPropagation
 from anabranch.optim import Rule
-from anabranch.options.tables import stored_config
 from anabranch.seeding import generator
+from anabranch.simulation.cluster import Failure, Straggling, load_cluster
 from anabranch.strategies import (
     AsyncLocal,
     DecoupledDiLoCo,
@@ -32,6 +31,7 @@ from anabranch.strategies import (
 )
 from anabranch.strategies.fragments import Fragments
 from anabranch.testing.tasks import CLASSES, FEATURES, Quadratic, classifier, make_shard, train, train_on
+from anabranch.training.config.tables import stored_config
 from anabranch.types import Batch
 
 RULE = Rule("sgd", 0.1)

@@ -8,7 +8,6 @@ import torch
 from scipy.fft import dctn, idctn
 
 import anabranch
-from anabranch.cluster import Failure, Straggling, load_cluster
 from anabranch.comm.compression import codec, room
 from anabranch.comm.simulated import SimulatedWorld
 from anabranch.data.dealing import arranged
@@ -18,6 +17,7 @@ from anabranch.models import mlp
 from anabranch.objectives import BackPropagation
 from anabranch.optim import Rule
 from anabranch.seeding import generator
+from anabranch.simulation.cluster import Failure, Straggling, load_cluster
 from anabranch.strategies import (
     BMUF,
     Allreduce,

@@ -13,7 +13,6 @@ from anabranch.comm.base import Communicator
 from anabranch.comm.failures import Fate
 from anabranch.errors import Interrupted, UsageError
 from anabranch.optim import Rule
-from anabranch.server.tracker import Worker
 from anabranch.strategies import (
     Downpour,
     Elastic,
@@ -28,8 +27,9 @@ from anabranch.strategies import (
     TaskState,
 )
 from anabranch.strategies.monitor import Throughput
-from anabranch.strategies.own_pace import Add, Plan, Replica, asynchronous
-from anabranch.strategies.own_pace.quorum import Quorum, pass_lengths
+from anabranch.strategies.parameter_server import Add, Plan, Replica, asynchronous
+from anabranch.strategies.parameter_server.quorum import Quorum, pass_lengths
+from anabranch.strategies.parameter_server.tracker import Worker
 from anabranch.strategies.shard import SERVES
 from anabranch.testing.own_pace import CHECKS
 from anabranch.testing.tasks import Quadratic, TrafficJournal, make_shard, train

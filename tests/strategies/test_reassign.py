@@ -12,10 +12,10 @@ from torch import Tensor
 from anabranch.comm import SimulatedCommunicator, SimulatedWorld
 from anabranch.comm.failures import Fate
 from anabranch.data import Examples, shard
+from anabranch.data.examples import Rows
 from anabranch.models import RBM
 from anabranch.seeding import generator
 from anabranch.strategies import Downpour, FixedEpochs, Hosting, Shard, Task
-from anabranch.strategies.shard import Rows
 from anabranch.testing.tasks import Quadratic, TrafficJournal, examples, make_shard
 from anabranch.training.pretrain import propagate
 from anabranch.types import Batch

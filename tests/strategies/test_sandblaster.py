@@ -7,10 +7,10 @@ import torch
 from sklearn.datasets import load_digits
 from torch import nn
 
+from anabranch.api.fit import fit
 from anabranch.comm import SimulatedCommunicator, SimulatedWorld
 from anabranch.comm.failures import Fate
 from anabranch.errors import PeerLost, UsageError
-from anabranch.fitting import fit
 from anabranch.models import mlp
 from anabranch.objectives import Objective, back_propagation
 from anabranch.optim import Rule

@@ -12,14 +12,14 @@ from anabranch.comm import SimulatedCommunicator, SimulatedWorld
 from anabranch.comm.costs import Costs, Transfer, ZeroCosts
 from anabranch.comm.failures import Fate
 from anabranch.errors import Unsupported, UsageError
-from anabranch.notices import Notice
 from anabranch.objectives import Objective
 from anabranch.optim import Rule
 from anabranch.strategies import Downpour, FixedEpochs, Hosting, Task
-from anabranch.strategies.own_pace import Replica
+from anabranch.strategies.parameter_server import Replica
 from anabranch.testing import own_pace
 from anabranch.testing.tasks import Quadratic, TrafficJournal, classifier, make_shard, quadratic, rbm, train
 from anabranch.types import Batch, Step
+from anabranch.utils.notices import Notice
 
 RANKS, PLAIN = Hosting("ranks", 1), Rule("sgd", 0.1)
 
@@ -123,7 +123,7 @@ def test_own_steps_reach_the_neighbour_at_once() -> None:
 
 
 @pytest.mark.parametrize(("most", "replicas"), [(1, 4), (2, 2), (3, 2), (4, 1)])
-@pytest.mark.filterwarnings("ignore::anabranch.notices.Notice")
+@pytest.mark.filterwarnings("ignore::anabranch.utils.notices.Notice")
 def test_one_fetches_for_all(most: int, replicas: int) -> None:
     """Once in each of 37 steps; but all do before their first one."""
     ((traffic,), _) = timed(Downpour(PLAIN, hosting=RANKS, workers_per_replica=most), [1.0] * 4, epochs=12)
@@ -158,7 +158,7 @@ def test_where_one_dies_its_neighbours_go_on(who: int, dies: float) -> None:
     ],
     ids=["two", "three"],
 )
-@pytest.mark.filterwarnings("ignore::anabranch.notices.Notice")
+@pytest.mark.filterwarnings("ignore::anabranch.utils.notices.Notice")
 def test_the_contract_holds(strategy: Downpour, check: str) -> None:
     own_pace.CHECKS[check](strategy)
 

@@ -6,9 +6,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from anabranch.errors import UsageError
-from anabranch.server.transport import FINISHED
 from anabranch.strategies import Convergence, FixedEpochs, Patience, Task
-from anabranch.strategies.own_pace.epochs import EpochTracker
+from anabranch.strategies.parameter_server.epochs import EpochTracker
+from anabranch.strategies.parameter_server.transport import FINISHED
 from anabranch.testing.tasks import Quadratic, make_shard
 
 

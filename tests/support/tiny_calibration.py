@@ -1,7 +1,7 @@
 """Measurements for `anabranch calibrate` that take no time, and mean nothing."""
 
-from anabranch.calibrate.grid import Grid, Shape
-from anabranch.calibrate.program import Thoroughness
+from anabranch.simulation.calibration.grid import Grid, Shape
+from anabranch.simulation.calibration.program import Thoroughness
 
 TINY = Thoroughness(
     Grid(

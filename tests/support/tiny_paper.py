@@ -15,7 +15,7 @@ from anabranch.experiments.findings import Comparison, Entry, Findings, Line, Pa
 from anabranch.experiments.paper import Repeats, Scope
 from anabranch.experiments.runner import Runner
 from anabranch.objectives import Precision
-from anabranch.system.signals import StopFlag
+from anabranch.utils.signals import StopFlag
 
 OPTIONS = ("--data", "digits", "--threads", "1", "--batch-size", "50", "--seed", "1", "--checkpoint-seconds", "0")
 SHORT = ("--epochs", "2", "--model", "mlp")

@@ -14,5 +14,5 @@ def run_torch(
     from warm_python import python  # not for ranks, which may import this file, too
 
     environment = os.environ | {"ANABRANCH_REPORT": str(scratch / f"report-{ranks}"), "OMP_NUM_THREADS": "1"}
-    start = ["timeout", "-k", "5", str(seconds), sys.executable, "-m", "anabranch.system.ranks", str(ranks)]
+    start = ["timeout", "-k", "5", str(seconds), sys.executable, "-m", "anabranch.utils.ranks", str(ranks)]
     return subprocess.run([*start, python(), *command], env=environment, capture_output=True, text=True, check=False)

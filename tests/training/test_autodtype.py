@@ -3,8 +3,8 @@
 import pytest
 
 from anabranch.objectives import Precision
-from anabranch.options.config import TrainingOptions
 from anabranch.training import device
+from anabranch.training.config.schema import TrainingOptions
 from anabranch.training.device import Rates, decided, measured_rates
 
 

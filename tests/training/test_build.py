@@ -11,9 +11,9 @@ from torch import nn
 from anabranch.data import Dataset, Examples
 from anabranch.models import flat_parameters
 from anabranch.objectives.numerics import FLOAT32, Numerics
-from anabranch.options.config import ModelOptions
-from anabranch.options.model import ModelDescription
 from anabranch.training.build import build_model, fitting_model, outlined
+from anabranch.training.config.model import ModelDescription
+from anabranch.training.config.schema import ModelOptions
 
 
 def dataset(width: int) -> Dataset:

@@ -11,8 +11,8 @@ from anabranch.kernels.products import using
 from anabranch.models import mlp
 from anabranch.objectives import BackPropagation, back_propagation
 from anabranch.objectives.feedforward import FusedBackPropagation
-from anabranch.options.tables import stored_config
 from anabranch.training import device
+from anabranch.training.config.tables import stored_config
 from anabranch.types import Batch
 
 X = torch.rand(120, 300, generator=torch.Generator().manual_seed(0))

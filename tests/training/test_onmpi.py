@@ -8,11 +8,11 @@ import torch
 from anabranch.comm import SimulatedCommunicator, SimulatedWorld
 from anabranch.data import Dataset, Examples
 from anabranch.errors import DataError, UsageError
-from anabranch.options.config import Config
-from anabranch.options.tables import updated
-from anabranch.records.folder import RunFolder
-from anabranch.records.progress import Silence
-from anabranch.training.drive import set_up
+from anabranch.training.backend import set_up
+from anabranch.training.config.schema import Config
+from anabranch.training.config.tables import updated
+from anabranch.training.folder import RunFolder
+from anabranch.training.progress import Silence
 from anabranch.training.resolve import resolve
 from anabranch.training.run import ResolvedRun
 from anabranch.training.world import agreed

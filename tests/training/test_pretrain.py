@@ -11,10 +11,10 @@ from anabranch.errors import UsageError
 from anabranch.models import DBN
 from anabranch.objectives import DenoisingAutoencoder
 from anabranch.optim import Rule
-from anabranch.options.phase import Draw
 from anabranch.seeding import derive_seed, generator
 from anabranch.strategies import Averaging, Convergence, EpochReport, FixedEpochs, Silent, Stopping
 from anabranch.testing.tasks import FEATURES, examples, make_shard
+from anabranch.training.config.phase import Draw
 from anabranch.training.pretrain import Pretraining, layer_name, layer_seed, pretrain, propagate
 
 SIZES = [FEATURES, 8, 4, 5]

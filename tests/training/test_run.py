@@ -10,13 +10,13 @@ from anabranch.comm.base import Communicator
 from anabranch.data import Dataset, Examples
 from anabranch.errors import UsageError
 from anabranch.models import DBN
-from anabranch.options.config import Config
-from anabranch.options.tables import updated
-from anabranch.records.progress import Silence
 from anabranch.seeding import generator
 from anabranch.strategies import Averaging, Hosting, Sandblaster, Task
-from anabranch.training.drive import drive
+from anabranch.training.backend import drive
+from anabranch.training.config.schema import Config
+from anabranch.training.config.tables import updated
 from anabranch.training.pretrain import Pretraining
+from anabranch.training.progress import Silence
 from anabranch.training.resolve import resolve
 from anabranch.training.run import ResolvedRun
 from anabranch.training.supervise import Supervision

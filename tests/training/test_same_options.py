@@ -7,8 +7,8 @@ import pytest
 import anabranch
 from anabranch.comm import Communicator
 from anabranch.errors import UsageError
-from anabranch.options.config import Config
-from anabranch.options.tables import updated
+from anabranch.training.config.schema import Config
+from anabranch.training.config.tables import updated
 from anabranch.training.world import check_same_options
 
 

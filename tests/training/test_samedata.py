@@ -10,8 +10,8 @@ from anabranch.comm.base import Communicator
 from anabranch.comm.simulated import SimulatedWorld
 from anabranch.data import Dataset, Examples
 from anabranch.errors import CheckpointError, DataError
-from anabranch.records.folder import RunFolder
 from anabranch.training.data import same_data
+from anabranch.training.folder import RunFolder
 
 
 def drawn(seed: int) -> Dataset:

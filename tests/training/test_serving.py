@@ -3,10 +3,10 @@
 import pytest
 
 from anabranch.comm import SimulatedCommunicator, SimulatedWorld
-from anabranch.options.config import Config, ParallelOptions
-from anabranch.records.progress import Silence
-from anabranch.server.probe import ProbeResult
+from anabranch.strategies.parameter_server.probe import ProbeResult
 from anabranch.training import world
+from anabranch.training.config.schema import Config, ParallelOptions
+from anabranch.training.progress import Silence
 from anabranch.training.world import with_server
 
 

@@ -9,10 +9,10 @@ from torch import nn
 from anabranch.data import Dataset, Examples
 from anabranch.models import DBN, mlp
 from anabranch.objectives import Precision
-from anabranch.options.config import Config, FineTuningOptions, ModelOptions, ParallelOptions, TrainingOptions
-from anabranch.records.progress import Silence
 from anabranch.training import speed
+from anabranch.training.config.schema import Config, FineTuningOptions, ModelOptions, ParallelOptions, TrainingOptions
 from anabranch.training.limit import Products, back_propagation, contrastive_divergence, denoising
+from anabranch.training.progress import Silence
 from anabranch.training.resolve import resolve
 from anabranch.training.run import NO_OBJECTS, ResolvedRun, UserObjects
 from anabranch.training.speed import Work, with_speeds, works

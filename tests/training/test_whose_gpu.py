@@ -11,12 +11,12 @@ import torch
 
 import anabranch
 from anabranch.errors import UsageError
-from anabranch.notices import Notice
-from anabranch.options.config import Config, Device
-from anabranch.system import gpus
-from anabranch.system.started import local_rank
+from anabranch.training.config.schema import Config, Device
 from anabranch.training.device import with_device
 from anabranch.training.world import with_world
+from anabranch.utils import gpus
+from anabranch.utils.launch_info import local_rank
+from anabranch.utils.notices import Notice
 
 
 def config(device: Device) -> Config:
@@ -101,7 +101,7 @@ def test_fit_selects_the_gpu_before_mpi_starts(cuda: SimpleNamespace, monkeypatc
     def join(_world: str) -> None:
         raise ConnectionError(f"joining on GPU {cuda.current}")
 
-    monkeypatch.setattr("anabranch.fitting.session.joined", join)
+    monkeypatch.setattr("anabranch.api.session.joined", join)
     with pytest.raises(ConnectionError, match="on GPU 1"):
         anabranch.fit("mlp:64-10", "digits", device="cuda")
     assert cuda.current == 0

@@ -1,1 +1,1 @@
-"""The command line."""
+"""Argument parsing and printing."""

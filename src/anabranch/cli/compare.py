@@ -17,40 +17,40 @@ from rich.text import Text
 from anabranch.cli.options import Arguments, SimulateArguments, as_config, parse
 from anabranch.cli.pages import text_table, write_page
 from anabranch.cli.study import time_alone
-from anabranch.cluster import load_cluster
-from anabranch.cluster.tables import tables
-from anabranch.cluster.toml import from_tables, is_same
-from anabranch.comparison.cells import check_own, final_cell, shared_words, tuning_cell
-from anabranch.comparison.ranking import answer
-from anabranch.comparison.result import Comparison
-from anabranch.comparison.study import Study, compare
-from anabranch.comparison.tables import Sheet, all_sheets, so_far
-from anabranch.comparison.terms import Contender, Equal, Terms, contenders
-from anabranch.comparison.timing import by_time
-from anabranch.comparison.writing import notes, write
 from anabranch.data import TODAY, Dataset, Rules
 from anabranch.errors import CheckpointError, Interrupted, UsageError, unknown_name
 from anabranch.experiments.cell import Cell, Outcome, finished
+from anabranch.experiments.comparison.cells import check_own, final_cell, shared_words, tuning_cell
+from anabranch.experiments.comparison.ranking import answer
+from anabranch.experiments.comparison.result import Comparison
+from anabranch.experiments.comparison.study import Study, compare
+from anabranch.experiments.comparison.tables import Sheet, all_sheets, so_far
+from anabranch.experiments.comparison.terms import Contender, Equal, Terms, contenders
+from anabranch.experiments.comparison.timing import by_time
+from anabranch.experiments.comparison.writing import notes, write
 from anabranch.experiments.course import Course, Pace
 from anabranch.experiments.runner import Runner
-from anabranch.options.checks import check_before_launch
-from anabranch.options.config import GROUP_OF, Config, RunOptions, Steps
-from anabranch.options.tables import stored_config, updated
-from anabranch.records.folder import RunFolder
-from anabranch.records.measure import ERROR
-from anabranch.records.progress import Silence, make_display
-from anabranch.simulate.plan import make_stage, unpriced
-from anabranch.simulate.relative import Row, unused_network
-from anabranch.system.cores import cores
-from anabranch.system.files import make_folder, write_json
-from anabranch.system.launch import find_mpirun
-from anabranch.system.output import say
-from anabranch.system.signals import StopFlag
-from anabranch.system.started import started_ranks
+from anabranch.simulation.cluster import load_cluster
+from anabranch.simulation.cluster.tables import tables
+from anabranch.simulation.cluster.toml import from_tables, is_same
+from anabranch.simulation.plan import make_stage, unpriced
+from anabranch.simulation.relative import Row, unused_network
+from anabranch.training.config.checks import check_before_launch
+from anabranch.training.config.schema import GROUP_OF, Config, RunOptions, Steps
+from anabranch.training.config.tables import stored_config, updated
 from anabranch.training.data import check_noted, load_data
 from anabranch.training.device import decided
+from anabranch.training.folder import RunFolder
+from anabranch.training.measure import ERROR
+from anabranch.training.progress import Silence, make_display
 from anabranch.training.resolve import resolve
-from anabranch.wording import counted, quoted
+from anabranch.utils.cores import cores
+from anabranch.utils.files import make_folder, write_json
+from anabranch.utils.formatting import counted, quoted
+from anabranch.utils.launch import find_mpirun
+from anabranch.utils.launch_info import started_ranks
+from anabranch.utils.output import say
+from anabranch.utils.signals import StopFlag
 
 TERMS = "terms.json"
 STRATEGIES = "allreduce,averaging,downpour,easgd"

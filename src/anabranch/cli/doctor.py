@@ -10,8 +10,8 @@ from rich.console import Console
 from rich.text import Text
 
 from anabranch import __version__
-from anabranch.doctor.checklist import STATES, conclusion, findings, lines, self_test_findings
-from anabranch.doctor.look import (
+from anabranch.cli.diagnostics.checklist import STATES, conclusion, findings, lines, self_test_findings
+from anabranch.cli.diagnostics.look import (
     look_around,
     look_at_compiled,
     look_at_cores,
@@ -20,13 +20,13 @@ from anabranch.doctor.look import (
     look_at_storage,
     look_at_torch,
 )
-from anabranch.doctor.selftest import self_test
-from anabranch.doctor.sights import Finding, SelfTest, Sight
+from anabranch.cli.diagnostics.selftest import self_test
+from anabranch.cli.diagnostics.sights import Finding, SelfTest, Sight
 from anabranch.errors import UsageError
-from anabranch.system.files import make_folder, write_json
-from anabranch.system.output import say
-from anabranch.system.started import started_ranks
-from anabranch.wording import visible
+from anabranch.utils.files import make_folder, write_json
+from anabranch.utils.formatting import visible
+from anabranch.utils.launch_info import started_ranks
+from anabranch.utils.output import say
 
 DESCRIPTION = """\
 Look at what Anabranch needs of this machine, and say what to do about what is wrong: Python and its packages, the speed

@@ -9,32 +9,32 @@ import torch
 import tyro
 from torch import nn
 
+from anabranch.api.density import generative_model
+from anabranch.api.loading import Trained, read_trained
+from anabranch.api.predicting import predictions
+from anabranch.api.preprocessing import class_names
+from anabranch.api.selection import Part, Selection, other_part, own_part
 from anabranch.cli.figures import fit_data, fit_lines, judgement_data, judgement_lines, mistake_lines, score_lines
 from anabranch.cli.finished import alone, check_spared, use_threads
 from anabranch.data import Examples, Scale, check_unit_interval
 from anabranch.data.pictures import check_taken
 from anabranch.errors import UsageError
-from anabranch.evaluation.batches import count_batches, evaluation_batches
-from anabranch.evaluation.judgement import judge
-from anabranch.evaluation.likelihood import likelihood
-from anabranch.evaluation.measures import CHUNK, layer_fits
-from anabranch.evaluation.partition import RUNS, STEPS
-from anabranch.evaluation.regression import regress
-from anabranch.finished.density import generative_model
-from anabranch.finished.learnt import class_names
-from anabranch.finished.predicting import predictions
-from anabranch.finished.selection import Part, Selection, other_part, own_part
-from anabranch.finished.trained import Trained, read_trained
 from anabranch.objectives.base import weight_dtype
-from anabranch.options.config import Config
-from anabranch.records.gallery import locate
-from anabranch.records.progress import make_display, with_progress
+from anabranch.objectives.evaluation.batches import count_batches, evaluation_batches
+from anabranch.objectives.evaluation.judgement import judge
+from anabranch.objectives.evaluation.likelihood import likelihood
+from anabranch.objectives.evaluation.measures import CHUNK, layer_fits
+from anabranch.objectives.evaluation.partition import RUNS, STEPS
+from anabranch.objectives.evaluation.regression import regress
 from anabranch.seeding import generator
-from anabranch.system.cores import cores, useful_threads
-from anabranch.system.files import make_folder, write_json, write_text
-from anabranch.training.trial import output_of, shape_taken, trial_rows
+from anabranch.training.config.schema import Config
+from anabranch.training.gallery import locate
+from anabranch.training.model_checks import output_of, shape_taken, trial_rows
+from anabranch.training.progress import make_display, with_progress
 from anabranch.types import Batch
-from anabranch.wording import COLUMNS, counted, likelihood_lines, regression_text, wrapped
+from anabranch.utils.cores import cores, useful_threads
+from anabranch.utils.files import make_folder, write_json, write_text
+from anabranch.utils.formatting import COLUMNS, counted, likelihood_lines, regression_text, wrapped
 
 DESCRIPTION = """\
 Measure what a run has learnt. Examples:

@@ -8,18 +8,18 @@ from typing import Annotated, Literal
 
 import tyro
 
+from anabranch.api.export import INSTALL, METADATA, onnx_bytes, plain_network
+from anabranch.api.loading import Trained, read_trained
+from anabranch.api.preprocessing import learnt
+from anabranch.api.recipe import recipe
 from anabranch.cli.finished import alone, checked_out
 from anabranch.data import Preparation, Scale
 from anabranch.errors import UsageError
-from anabranch.finished.export import INSTALL, METADATA, onnx_bytes, plain_network
-from anabranch.finished.learnt import learnt
-from anabranch.finished.recipe import recipe
-from anabranch.finished.trained import Trained, read_trained
 from anabranch.models.state import state_tensors
-from anabranch.records.progress import make_display
-from anabranch.system.files import make_folder, write_bytes
-from anabranch.system.tensorfile import tensor_bytes
-from anabranch.wording import listed
+from anabranch.training.progress import make_display
+from anabranch.utils.files import make_folder, write_bytes
+from anabranch.utils.formatting import listed
+from anabranch.utils.tensorfile import tensor_bytes
 
 DESCRIPTION = f"""\
 Write a trained model in a form that needs no Anabranch. Examples:

@@ -5,11 +5,11 @@ from dataclasses import asdict
 from textwrap import wrap
 from typing import Any
 
-from anabranch.evaluation.judgement import Judgement
-from anabranch.evaluation.measures import LayerFit
 from anabranch.models import DBN
+from anabranch.objectives.evaluation.judgement import Judgement
+from anabranch.objectives.evaluation.measures import LayerFit
 from anabranch.training.pretrain import layer_name
-from anabranch.wording import amount, visible
+from anabranch.utils.formatting import amount, visible
 
 COLUMNS = 80
 _LONGEST, _LONGEST_HEAD = 20, 7  # letters of a class's name, before its row and above its column

@@ -4,13 +4,13 @@ from pathlib import Path
 
 import torch
 
+from anabranch.api.loading import Trained
 from anabranch.errors import UsageError
-from anabranch.finished.trained import Trained
-from anabranch.options.config import Config
-from anabranch.records.whereabouts import is_path
-from anabranch.system.cores import cores
-from anabranch.system.started import started_ranks
-from anabranch.wording import quoted
+from anabranch.training.config.schema import Config
+from anabranch.training.whereabouts import is_path
+from anabranch.utils.cores import cores
+from anabranch.utils.formatting import quoted
+from anabranch.utils.launch_info import started_ranks
 
 _NOT_IN_FOLDERS = {".csv", ".json", ".safetensors", ".onnx"}  # which no data set in a folder has
 

@@ -20,12 +20,12 @@ from typeguard import TypeCheckError, check_type
 from anabranch.cli.compare import STRATEGIES, TERMS, WORKERS, CompareArguments, studied, timed, usual_options
 from anabranch.cli.options import parse
 from anabranch.cli.pages import write_page
-from anabranch.comparison.given import as_options
-from anabranch.comparison.result import Comparison, of_study
 from anabranch.errors import AnabranchError, Interrupted, UsageError, unknown_name
-from anabranch.options.config import GROUP_OF
-from anabranch.system.output import say
-from anabranch.system.torch_modes import with_default_modes
+from anabranch.experiments.comparison.given import as_options
+from anabranch.experiments.comparison.result import Comparison, of_study
+from anabranch.training.config.schema import GROUP_OF
+from anabranch.utils.output import say
+from anabranch.utils.torch_modes import with_default_modes
 
 _HINTS = get_type_hints(CompareArguments)
 _OWN = {name: hint for name, hint in _HINTS.items() if name not in GROUP_OF.values()}

@@ -10,11 +10,11 @@ from typing import Annotated, TypeVar
 import tyro
 
 from anabranch.errors import UsageError
-from anabranch.options.config import Config
-from anabranch.options.settled import with_scale
-from anabranch.options.tables import PRESETS, preset, read_toml, updated, with_usual
-from anabranch.records.folder import RunFolder, saved_config
-from anabranch.system.started import own_rank
+from anabranch.training.config.schema import Config
+from anabranch.training.config.settled import with_scale
+from anabranch.training.config.tables import PRESETS, preset, read_toml, updated, with_usual
+from anabranch.training.folder import RunFolder, saved_config
+from anabranch.utils.launch_info import own_rank
 
 
 @dataclasses.dataclass(frozen=True)

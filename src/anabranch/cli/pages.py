@@ -9,8 +9,8 @@ from rich.table import Table
 from rich.text import Text
 
 from anabranch.errors import AnabranchError
-from anabranch.report.wanted import wanted
-from anabranch.wording import quoted, visible
+from anabranch.experiments.report.wanted import wanted
+from anabranch.utils.formatting import quoted, visible
 
 
 def write_page(folder: Path, say: Callable[[str], None]) -> None:
@@ -20,7 +20,7 @@ def write_page(folder: Path, say: Callable[[str], None]) -> None:
     """
     if not wanted():
         return
-    from anabranch.report.draw import PAGE, draw  # templates and images: not needed before
+    from anabranch.experiments.report.draw import PAGE, draw  # templates and images: not needed before
 
     try:
         draw(folder)

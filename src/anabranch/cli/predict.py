@@ -10,13 +10,13 @@ from typing import Annotated
 
 import tyro
 
+from anabranch.api.loading import read_trained
+from anabranch.api.predicting import write_predictions
+from anabranch.api.predictor import Predictor
 from anabranch.cli.finished import alone, check_spared, use_threads
-from anabranch.finished.predicting import write_predictions
-from anabranch.finished.predictor import Predictor
-from anabranch.finished.trained import read_trained
-from anabranch.records.progress import make_display
-from anabranch.system.files import make_folder, replacing
-from anabranch.wording import COLUMNS
+from anabranch.training.progress import make_display
+from anabranch.utils.files import make_folder, replacing
+from anabranch.utils.formatting import COLUMNS
 
 DESCRIPTION = """\
 Predict classes or numbers for new data, and write them as CSV. Examples:

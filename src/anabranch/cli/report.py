@@ -8,8 +8,8 @@ from typing import Annotated
 import tyro
 
 from anabranch.errors import UsageError
-from anabranch.report.draw import PAGE, draw, draw_several
-from anabranch.wording import visible
+from anabranch.experiments.report.draw import PAGE, draw, draw_several
+from anabranch.utils.formatting import visible
 
 DESCRIPTION = """\
 Write a page with charts, report.html, from the records of a run, a simulation, a comparison or a reproduction alone. It

@@ -22,13 +22,13 @@ from anabranch.experiments.findings import TEXTS, Comparison, Findings, Known, a
 from anabranch.experiments.paper import AS_EVER, Paper, Scope
 from anabranch.experiments.results import has_whole_results, left_out, write_results
 from anabranch.experiments.runner import Runner
-from anabranch.options.config import Arithmetic
-from anabranch.records.folder import RunFolder
-from anabranch.system.cores import cores
-from anabranch.system.files import make_folder
-from anabranch.system.output import say
-from anabranch.system.signals import StopFlag
-from anabranch.system.started import started_ranks
+from anabranch.training.config.schema import Arithmetic
+from anabranch.training.folder import RunFolder
+from anabranch.utils.cores import cores
+from anabranch.utils.files import make_folder
+from anabranch.utils.launch_info import started_ranks
+from anabranch.utils.output import say
+from anabranch.utils.signals import StopFlag
 
 DESCRIPTION = """\
 Run a paper's experiment and put its tables and figures beside the paper's own.

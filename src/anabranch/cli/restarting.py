@@ -6,9 +6,9 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from anabranch.errors import RunLost, UsageError
-from anabranch.records.checkpoint import numbered
-from anabranch.records.folder import RunFolder
-from anabranch.system.started import launched
+from anabranch.training.checkpoint import numbered
+from anabranch.training.folder import RunFolder
+from anabranch.utils.launch_info import launched
 
 
 def restarting(

@@ -10,10 +10,10 @@ import tyro
 from rich.cells import cell_len, set_cell_size
 
 from anabranch.errors import UsageError
-from anabranch.records.cleaning import QUIET_MINUTES, Waste, delete, waste_of
-from anabranch.records.listing import LIKELY, Listed, began, files_in, listed, stats
-from anabranch.records.measure import DOUBT
-from anabranch.wording import COLUMNS, counted, digits, seconds_text, visible
+from anabranch.training.cleaning import QUIET_MINUTES, Waste, delete, waste_of
+from anabranch.training.listing import LIKELY, Listed, began, files_in, listed, stats
+from anabranch.training.measure import DOUBT
+from anabranch.utils.formatting import COLUMNS, counted, digits, seconds_text, visible
 
 WHAT = 42  # columns
 DESCRIPTION = """\

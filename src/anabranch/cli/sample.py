@@ -11,19 +11,19 @@ import torch
 import tyro
 from torch import Tensor
 
+from anabranch.api.loading import Trained, read_trained
+from anabranch.api.sampling import LEARNING_STEPS, Course, learn_label_weights, mosaic, png, sample
+from anabranch.api.selection import Selection, own_part
 from anabranch.cli.finished import alone, checked_out, use_threads
 from anabranch.data import Examples
 from anabranch.errors import AnabranchError, UsageError
-from anabranch.finished.sampling import LEARNING_STEPS, Course, learn_label_weights, mosaic, png, sample
-from anabranch.finished.selection import Selection, own_part
-from anabranch.finished.trained import Trained, read_trained
 from anabranch.models import DBN
-from anabranch.records.progress import Display, make_display, with_progress
 from anabranch.seeding import generator
-from anabranch.system.files import make_folder, write_bytes
-from anabranch.system.tensorfile import tensor_bytes
 from anabranch.training.pretrain import layer_name
-from anabranch.wording import counted
+from anabranch.training.progress import Display, make_display, with_progress
+from anabranch.utils.files import make_folder, write_bytes
+from anabranch.utils.formatting import counted
+from anabranch.utils.tensorfile import tensor_bytes
 
 DESCRIPTION = """\
 Let a trained deep belief network dream up pictures: block Gibbs sampling in its top RBM, from random states, then one

@@ -6,15 +6,15 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from anabranch.cluster import Cluster, load_cluster
 from anabranch.errors import UsageError, flag
-from anabranch.options.config import Config
-from anabranch.records.progress import Silence, make_display
-from anabranch.simulate.automatic import as_options, choice, decided
-from anabranch.simulate.sharing import describe_choice
-from anabranch.system.cores import CGROUPS, cores, read_memory_limit
-from anabranch.system.started import own_rank, started_ranks, torch_ranks
-from anabranch.wording import COLUMNS, counted, wrapped
+from anabranch.simulation.automatic import as_options, choice, decided
+from anabranch.simulation.cluster import Cluster, load_cluster
+from anabranch.simulation.planner import describe_choice
+from anabranch.training.config.schema import Config
+from anabranch.training.progress import Silence, make_display
+from anabranch.utils.cores import CGROUPS, cores, read_memory_limit
+from anabranch.utils.formatting import COLUMNS, counted, wrapped
+from anabranch.utils.launch_info import own_rank, started_ranks, torch_ranks
 
 EXAMPLE = "laptop"
 
@@ -32,7 +32,7 @@ def shared_out(config: Config, cluster: str | None) -> Config:
         cluster: whose prices count; None: those of an example, with this machine's cores.
 
     Raises:
-        UsageError: as `anabranch.simulate.automatic.choice`.
+        UsageError: as `anabranch.simulation.automatic.choice`.
     """
     started = torch_ranks() or started_ranks()
     processes = started if config.parallel.workers == 1 and started else config.parallel.workers
@@ -66,7 +66,7 @@ def simulated(
         per_node: processes on each node.
 
     Raises:
-        UsageError: several counts; or as `anabranch.simulate.automatic.choice`.
+        UsageError: several counts; or as `anabranch.simulation.automatic.choice`.
     """
     if len(counts) != 1:
         raise UsageError(

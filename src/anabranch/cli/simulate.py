@@ -14,34 +14,34 @@ from anabranch.cli.options import SimulateArguments, as_config, check_unread, pa
 from anabranch.cli.pages import write_page
 from anabranch.cli.sharing import is_open, simulated
 from anabranch.cli.study import SweepResult, learn, time_alone
-from anabranch.cluster import Cluster, load_cluster, to_toml
-from anabranch.cluster.toml import is_kept
 from anabranch.comm.ledger import Ledger
 from anabranch.data import Dataset
 from anabranch.errors import CheckpointError, Interrupted, UsageError, flag
 from anabranch.experiments.course import Pace
-from anabranch.options.checks import check_before_launch
-from anabranch.options.config import TERMS, Config
-from anabranch.options.tables import tables
-from anabranch.records.folder import RunFolder, default_path, saved_config
-from anabranch.records.progress import make_display
-from anabranch.report.wanted import wanted
-from anabranch.simulate.pictures import draw_sweep, draw_timeline
-from anabranch.simulate.plan import make_stage, undisturbing, unpriced
-from anabranch.simulate.relative import Row, place, relative, unused_network
-from anabranch.simulate.stage import Stage
-from anabranch.simulate.sweep import answer, learning_table, parse_counts, timing_table, traced_count
-from anabranch.simulate.timing import timed_tasks
-from anabranch.simulate.trace import write_trace
-from anabranch.system.cores import cores
-from anabranch.system.environment import environment
-from anabranch.system.files import make_folder, write_json, write_text
-from anabranch.system.output import say
-from anabranch.system.started import started_ranks
+from anabranch.experiments.report.wanted import wanted
+from anabranch.simulation.cluster import Cluster, load_cluster, to_toml
+from anabranch.simulation.cluster.toml import is_kept
+from anabranch.simulation.pictures import draw_sweep, draw_timeline
+from anabranch.simulation.plan import make_stage, undisturbing, unpriced
+from anabranch.simulation.relative import Row, place, relative, unused_network
+from anabranch.simulation.stage import Stage
+from anabranch.simulation.sweep import answer, learning_table, parse_counts, timing_table, traced_count
+from anabranch.simulation.timing import timed_tasks
+from anabranch.simulation.trace import write_trace
+from anabranch.training.config.checks import check_before_launch
+from anabranch.training.config.schema import TERMS, Config
+from anabranch.training.config.tables import tables
 from anabranch.training.data import load_data
+from anabranch.training.folder import RunFolder, default_path, saved_config
+from anabranch.training.progress import make_display
 from anabranch.training.resolve import resolve
 from anabranch.training.run import ResolvedRun
-from anabranch.wording import counted
+from anabranch.utils.cores import cores
+from anabranch.utils.environment import environment
+from anabranch.utils.files import make_folder, write_json, write_text
+from anabranch.utils.formatting import counted
+from anabranch.utils.launch_info import started_ranks
+from anabranch.utils.output import say
 
 COUNTS = "1,2,4,8"
 DESCRIPTION = f"""\

@@ -12,26 +12,26 @@ from rich.console import Console
 
 from anabranch.cli.options import check_unread
 from anabranch.cli.pages import write_page
-from anabranch.cluster import Placement, load_cluster, to_toml
 from anabranch.errors import UsageError, flag
+from anabranch.experiments.report.sharing import SHARES
+from anabranch.experiments.report.wanted import wanted
+from anabranch.models.parallel.plan import Cut, plan
 from anabranch.objectives import Precision
-from anabranch.options.config import ModelOptions
-from anabranch.options.sharing import check_recomputing
-from anabranch.records.folder import RunFolder
-from anabranch.records.progress import make_display
-from anabranch.report.sharing import SHARES
-from anabranch.report.wanted import wanted
-from anabranch.simulate.outline import outline, parse_memory
-from anabranch.simulate.pictures import draw_parts, draw_timeline
-from anabranch.simulate.replica import Sharing, StepTime, step_time
-from anabranch.simulate.shares import rank_row, table, way_row
-from anabranch.simulate.sharing import Choice, Job, Way, choose, describe_choice
-from anabranch.simulate.sweep import parse_counts
-from anabranch.simulate.trace import write_trace
-from anabranch.split.plan import Cut, plan
-from anabranch.system.files import make_folder, write_json, write_text
-from anabranch.system.output import say
-from anabranch.wording import COLUMNS, counted, seconds_text, wrapped
+from anabranch.simulation.cluster import Placement, load_cluster, to_toml
+from anabranch.simulation.outline import outline, parse_memory
+from anabranch.simulation.pictures import draw_parts, draw_timeline
+from anabranch.simulation.planner import Choice, Job, Way, choose, describe_choice
+from anabranch.simulation.replica import Sharing, StepTime, step_time
+from anabranch.simulation.shares import rank_row, table, way_row
+from anabranch.simulation.sweep import parse_counts
+from anabranch.simulation.trace import write_trace
+from anabranch.training.config.schema import ModelOptions
+from anabranch.training.config.sharing import check_recomputing
+from anabranch.training.folder import RunFolder
+from anabranch.training.progress import make_display
+from anabranch.utils.files import make_folder, write_json, write_text
+from anabranch.utils.formatting import COLUMNS, counted, seconds_text, wrapped
+from anabranch.utils.output import say
 
 DESCRIPTION = """\
 What a step takes a network that is shared out to several ranks of a cluster, in virtual time: no data, no mathematics,

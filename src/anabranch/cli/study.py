@@ -8,17 +8,17 @@ from pathlib import Path
 from anabranch.cli.train import run_folder
 from anabranch.comm.ledger import Ledger
 from anabranch.errors import CheckpointError, Interrupted, PeerLost
-from anabranch.records.checkpoint import load_world
-from anabranch.records.folder import RunFolder
-from anabranch.records.progress import Display, make_display
-from anabranch.simulate.relative import FINISHED, Row
-from anabranch.simulate.rows import learning_row, seconds_to_target, timing_row
-from anabranch.simulate.stage import Stage
-from anabranch.simulate.timing import Timing, timed_tasks
-from anabranch.system.files import write_json
-from anabranch.training.drive import drive, first_result
+from anabranch.simulation.relative import FINISHED, Row
+from anabranch.simulation.rows import learning_row, seconds_to_target, timing_row
+from anabranch.simulation.stage import Stage
+from anabranch.simulation.timing import Timing, timed_tasks
+from anabranch.training.backend import drive, first_result
+from anabranch.training.checkpoint import load_world
+from anabranch.training.folder import RunFolder
+from anabranch.training.progress import Display, make_display
 from anabranch.training.run import ResolvedRun
-from anabranch.wording import counted, quoted
+from anabranch.utils.files import write_json
+from anabranch.utils.formatting import counted, quoted
 
 SPANS = 200_000  # of a time line: more than a viewer draws, and some tens of megabytes
 

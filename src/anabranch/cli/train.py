@@ -14,21 +14,26 @@ from anabranch.cli.sharing import for_ranks, is_open, shared_out
 from anabranch.comm.base import Communicator
 from anabranch.comm.processes import PROCESSES, processes
 from anabranch.errors import AnabranchError, Interrupted, PeerLost, RunLost, UsageError
-from anabranch.notices import notice
-from anabranch.options.config import Config
-from anabranch.records.checkpoint import numbered
-from anabranch.records.folder import RunFolder, claimed_path, resumed_config, saved_config
-from anabranch.records.progress import Display, Standby, make_display
-from anabranch.records.summary import answer, sentences
-from anabranch.records.whereabouts import check_there
-from anabranch.report.wanted import wanted
-from anabranch.simulate.automatic import agreed, decisions
+from anabranch.experiments.report.wanted import wanted
+from anabranch.simulation.automatic import agreed, decisions
 from anabranch.strategies.catalogue import find
-from anabranch.strategies.own_pace.meeting import by_first
-from anabranch.system.launch import has_mpirun, run_local, run_mpirun
-from anabranch.system.reports import Report, tell_folder
-from anabranch.system.signals import how_to_stop
-from anabranch.system.started import (
+from anabranch.strategies.parameter_server.meeting import by_first
+from anabranch.training.backend import drive, set_up, survives
+from anabranch.training.checkpoint import numbered
+from anabranch.training.config.schema import Config
+from anabranch.training.data import check_noted, load_data
+from anabranch.training.device import tell_moved
+from anabranch.training.divided import named
+from anabranch.training.folder import RunFolder, claimed_path, resumed_config, saved_config
+from anabranch.training.progress import Display, Standby, make_display
+from anabranch.training.resolve import resolve
+from anabranch.training.run import ResolvedRun, living
+from anabranch.training.summary import answer, sentences
+from anabranch.training.whereabouts import check_there
+from anabranch.training.world import own_cores, with_world
+from anabranch.utils.formatting import quoted
+from anabranch.utils.launch import has_mpirun, run_local, run_mpirun
+from anabranch.utils.launch_info import (
     announced_ranks,
     idle_tasks,
     joinable_ranks,
@@ -39,15 +44,10 @@ from anabranch.system.started import (
     started_ranks,
     torch_ranks,
 )
-from anabranch.system.watchdog import watched
-from anabranch.training.data import check_noted, load_data
-from anabranch.training.device import tell_moved
-from anabranch.training.divided import named
-from anabranch.training.drive import drive, set_up, survives
-from anabranch.training.resolve import resolve
-from anabranch.training.run import ResolvedRun, living
-from anabranch.training.world import own_cores, with_world
-from anabranch.wording import quoted
+from anabranch.utils.notices import notice
+from anabranch.utils.reports import Report, tell_folder
+from anabranch.utils.signals import how_to_stop
+from anabranch.utils.watchdog import watched
 
 SURVIVING_RESTARTS = 3  # for deaths that the others cannot outlive: at the start, or on another MPI
 DESCRIPTION = "Train a model and evaluate it. These are all options."

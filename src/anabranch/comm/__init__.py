@@ -1,4 +1,4 @@
-"""Communicators: the protocol, the simulated world, MPI, torch.distributed, several ranks on each process.
+"""Communicators (simulated, MPI, torch.distributed) and compression.
 
 `MpiCommunicator` is found here too, but only looking it up loads mpi4py and starts MPI.
 """

@@ -1,4 +1,4 @@
-"""Where examples come from, how their values are scaled, and which worker trains on which of them.
+"""Readers, preprocessing and sharding.
 
 `load` reads a named data set or a file, `from_torch` takes a PyTorch data set, and both give a checked `Dataset` of two
 `Examples`. `shard` and `epoch_batches` are pure functions that say who trains on what, in which order.

@@ -10,7 +10,7 @@ from anabranch.data.preparation import Preparation
 from anabranch.data.scaling import Scaling
 from anabranch.data.sketch import Sketch
 from anabranch.errors import DataError, UsageError
-from anabranch.wording import counted
+from anabranch.utils.formatting import counted
 
 
 @dataclass(frozen=True)

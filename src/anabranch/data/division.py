@@ -13,7 +13,7 @@ from anabranch.data.encoding import Encoding, described, encoded, fit_encoding
 from anabranch.data.examples import Examples
 from anabranch.data.ids import IdType
 from anabranch.data.labels import check_classes, check_number, named, numbers
-from anabranch.data.lazy.asked import Asked
+from anabranch.data.lazy.lazy_dataset import Asked
 from anabranch.data.origin import indices
 from anabranch.data.parts import Parts
 from anabranch.data.preparation import Preparation
@@ -21,9 +21,9 @@ from anabranch.data.ranges import Kind
 from anabranch.data.scaling import Binary, Scale, Scaling, check_unscaled, fit, keep_ids
 from anabranch.data.tensors import ImageShape
 from anabranch.errors import DataError, UsageError, flag
-from anabranch.notices import notice
 from anabranch.seeding import generator
-from anabranch.wording import counted
+from anabranch.utils.formatting import counted
+from anabranch.utils.notices import notice
 
 _SPLIT_STREAM = int.from_bytes(b"split")
 _VALIDATION_STREAM = int.from_bytes(b"valid")

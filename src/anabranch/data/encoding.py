@@ -8,8 +8,8 @@ import torch
 from torch import Tensor, nn
 
 from anabranch.data.examples import CHUNK_ROWS, Examples
-from anabranch.notices import notice
-from anabranch.wording import listed
+from anabranch.utils.formatting import listed
+from anabranch.utils.notices import notice
 
 MOST_CATEGORIES = 100
 

@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 from functools import cached_property
+from typing import Protocol
 
 import numpy as np
 import torch
@@ -16,6 +17,20 @@ from anabranch.types import Batch
 
 CHUNK_ROWS = 4096
 FLOAT32_LIMIT_BYTES = 1 << 30  # narrower data that would grow beyond this as float32 keeps its own type
+
+
+class Rows(Protocol):
+    """Examples that are read by index: `Examples`, or a source that computes them on demand."""
+
+    def __len__(self) -> int: ...
+
+    def take(self, index: Tensor, dtype: torch.dtype) -> Batch:
+        """The examples at `index` [batch] int64."""
+        ...
+
+    def chunks(self, size: int, dtype: torch.dtype) -> Iterator[Batch]:
+        """All examples in order, at most `size` at a time."""
+        ...
 
 
 def _zero() -> Tensor:

@@ -14,7 +14,7 @@ from torch import Tensor
 from anabranch.data.spelling import bare, written_otherwise
 from anabranch.data.tensors import Array, label_tensor
 from anabranch.errors import DataError, UsageError, flag
-from anabranch.notices import notice
+from anabranch.utils.notices import notice
 
 SURE_CLASSES = 1000  # as many as ImageNet has: so many are believed, however few the examples
 _NO_LABEL = ("", "nan", "<NA>", "NaT")  # what NumPy and pandas make a text of where there is none

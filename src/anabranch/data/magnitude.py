@@ -6,8 +6,8 @@ import torch
 from torch import Tensor
 
 from anabranch.data.dataset import Dataset
-from anabranch.notices import notice
 from anabranch.types import Batch
+from anabranch.utils.notices import notice
 
 LEARNABLE = 2.0  # root mean square: standardised inputs have 1, and pictures of [0, 1] less
 _TARGETS = 100.0  # likewise: weights that must grow so far make steps too long on the way

@@ -4,10 +4,10 @@ from collections.abc import Sequence
 from math import isqrt
 
 from anabranch.data.dataset import Dataset
-from anabranch.data.lazy.asked import Asked
+from anabranch.data.lazy.lazy_dataset import Asked
 from anabranch.data.ranges import is_square
 from anabranch.errors import UsageError
-from anabranch.notices import notice
+from anabranch.utils.notices import notice
 
 _MOST_CHANNELS = 4
 

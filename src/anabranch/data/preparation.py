@@ -16,7 +16,7 @@ from anabranch.data.encoding import Column, Encoding
 from anabranch.data.ranges import Kind
 from anabranch.data.scaling import Scaling
 from anabranch.data.sketch import Sketch
-from anabranch.wording import amount
+from anabranch.utils.formatting import amount
 
 FORMAT, _ENCODED, _PLAIN = 4, 3, 2
 

@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Iterator
 from typing import TypeVar
 
-from anabranch.wording import visible
+from anabranch.utils.formatting import visible
 
 T = TypeVar("T")
 

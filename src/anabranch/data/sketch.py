@@ -8,8 +8,8 @@ import torch
 from torch import Tensor
 
 from anabranch.data.examples import Examples
-from anabranch.data.lazy.asked import Asked
-from anabranch.notices import notice
+from anabranch.data.lazy.lazy_dataset import Asked
+from anabranch.utils.notices import notice
 
 ROWS = 64  # of each part, spread evenly over it
 TOLERANCE = 1e-3  # of the largest value: processors round a mean, by which features are scaled, each in its own way

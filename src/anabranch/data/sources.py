@@ -26,9 +26,9 @@ from anabranch.data.scaling import Binary, Scale
 from anabranch.data.targets import Problem
 from anabranch.data.tensors import Array
 from anabranch.errors import UsageError, flag, unknown_name
-from anabranch.notices import notice
-from anabranch.system.torch_modes import with_default_modes
-from anabranch.wording import quoted
+from anabranch.utils.formatting import quoted
+from anabranch.utils.notices import notice
+from anabranch.utils.torch_modes import with_default_modes
 
 _OF_A_RUN = "config.toml", "steps.jsonl"  # files that every run has in its folder
 

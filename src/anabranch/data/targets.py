@@ -9,7 +9,7 @@ from torch import Tensor
 from anabranch.data.lazy.samples import array_of
 from anabranch.data.tensors import Array
 from anabranch.errors import DataError, UsageError, flag
-from anabranch.notices import notice
+from anabranch.utils.notices import notice
 
 Problem = Literal["auto", "classification", "regression"]
 """What labels are. auto: a regression's if they have decimals, or are many different whole numbers."""

@@ -1,4 +1,4 @@
-"""PyTorch's own distributed programs on MPI: a process group for torch.distributed.
+"""Our MPI communicator as a backend of torch.distributed.
 
 Importing it starts MPI and registers the back end, so that `torch.distributed.init_process_group("anabranch")` works in
 a program that mpirun or srun has started. All its ranks import it.

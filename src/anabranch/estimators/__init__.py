@@ -1,4 +1,4 @@
-"""The same training in scikit-learn's manner: RBM, DBN, multilayer perceptron, convolutional network.
+"""scikit-learn estimators.
 
 It is that of `anabranch train` without its files: on simulated workers, or on the processes of a group.
 """

@@ -8,6 +8,7 @@ import torch
 from torch import Tensor
 
 from anabranch.comm.base import Communicator
+from anabranch.data.examples import Rows
 from anabranch.data.transfer import moved
 from anabranch.errors import DivergedError
 from anabranch.estimators.notes import Notes
@@ -19,11 +20,10 @@ from anabranch.objectives.numerics import Numerics
 from anabranch.optim import Rule
 from anabranch.seeding import derive_seed
 from anabranch.strategies import EpochReport, FixedEpochs, Strategy, Task, carry_out
-from anabranch.strategies.shard import Rows
-from anabranch.system.cores import using_threads
 from anabranch.training.device import with_products
 from anabranch.training.placed import placed
 from anabranch.types import Batch
+from anabranch.utils.cores import using_threads
 
 
 @dataclass(frozen=True)

@@ -9,22 +9,22 @@ from torch import Tensor
 from torch.nn.functional import logsigmoid
 
 from anabranch.errors import UsageError
-from anabranch.estimators.namesakes import rate_name
 from anabranch.estimators.network import NetworkEstimator
 from anabranch.estimators.parameters import (
     in_its_manner,
 )
 from anabranch.estimators.rows import Matrix
+from anabranch.estimators.sklearn_compat import rate_name
 from anabranch.estimators.targets import all_classes, as_numbers, checked_targets, classes_in
 from anabranch.estimators.workers import Workers, workers_of
-from anabranch.evaluation.guessing import AgainstGuessing, loss_of_guessing
 from anabranch.kernels import Array
 from anabranch.objectives import Outputs
-from anabranch.options.config import Config
-from anabranch.options.phase import PhaseOptions
-from anabranch.system.torch_modes import with_default_modes
+from anabranch.objectives.evaluation.guessing import AgainstGuessing, loss_of_guessing
+from anabranch.training.config.phase import PhaseOptions
+from anabranch.training.config.schema import Config
 from anabranch.training.plans import FINE_TUNING, Phase
 from anabranch.training.supervise import Supervision
+from anabranch.utils.torch_modes import with_default_modes
 
 
 class NetworkClassifier(ClassifierMixin, NetworkEstimator):

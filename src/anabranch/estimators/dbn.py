@@ -8,10 +8,10 @@ import numpy as np
 from torch import nn
 
 from anabranch.comm.base import Communicator
+from anabranch.data.examples import Rows
 from anabranch.data.ranges import is_square
 from anabranch.errors import UsageError
 from anabranch.estimators.layered import LayeredClassifier
-from anabranch.estimators.namesakes import learning_rate, solver, suggested
 from anabranch.estimators.network import Auto, ClassWeight
 from anabranch.estimators.notes import Notes
 from anabranch.estimators.parameters import (
@@ -27,12 +27,16 @@ from anabranch.estimators.parameters import (
 )
 from anabranch.estimators.rbm import BernoulliRBM
 from anabranch.estimators.rows import tell_range
+from anabranch.estimators.sklearn_compat import learning_rate, solver, suggested
 from anabranch.estimators.workers import Workers
 from anabranch.models import DBN, Activation
-from anabranch.notices import notice
 from anabranch.optim import RuleName, Schedule
-from anabranch.options.checks import check_pretraining
-from anabranch.options.config import (
+from anabranch.strategies import Strategy
+from anabranch.training.build import TABLE_LAYERS, build_network, with_classes
+from anabranch.training.config.checks import check_pretraining
+from anabranch.training.config.model import ModelDescription
+from anabranch.training.config.phase import PhaseOptions
+from anabranch.training.config.schema import (
     Config,
     Device,
     FineTuningOptions,
@@ -42,14 +46,10 @@ from anabranch.options.config import (
     TrainingOptions,
     World,
 )
-from anabranch.options.model import ModelDescription
-from anabranch.options.phase import PhaseOptions
-from anabranch.strategies import Strategy
-from anabranch.strategies.shard import Rows
-from anabranch.training.build import TABLE_LAYERS, build_network, with_classes
 from anabranch.training.placed import placed
 from anabranch.training.plans import FINE_TUNING, finetuning, pretraining
 from anabranch.training.pretrain import pretrain
+from anabranch.utils.notices import notice
 
 _FOR_PICTURES = (500, 500, 2000)  # Hinton & Salakhutdinov 2006
 

@@ -8,14 +8,14 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from anabranch.data.examples import Rows
 from anabranch.errors import UsageError
 from anabranch.estimators.classifier import NetworkClassifier
-from anabranch.estimators.namesakes import units
 from anabranch.estimators.network import NetworkEstimator
 from anabranch.estimators.rows import CHUNK, as_tensor
+from anabranch.estimators.sklearn_compat import units
 from anabranch.models import Activation, mlp
-from anabranch.options.config import Config
-from anabranch.strategies.shard import Rows
+from anabranch.training.config.schema import Config
 
 _UNITS: dict[Activation, Callable[[Tensor], Tensor]] = {
     "sigmoid": torch.sigmoid,

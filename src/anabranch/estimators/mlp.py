@@ -7,19 +7,19 @@ from typing import Any, Literal
 from torch import nn
 
 from anabranch.comm.base import Communicator
+from anabranch.data.examples import Rows
 from anabranch.estimators.layered import LayeredClassifier, LayeredEstimator
-from anabranch.estimators.namesakes import check_left_alone, training_options, units
 from anabranch.estimators.network import Auto, ClassWeight
 from anabranch.estimators.notes import Notes
 from anabranch.estimators.parameters import Arithmetic, RandomState, real
+from anabranch.estimators.sklearn_compat import check_left_alone, training_options, units
 from anabranch.estimators.workers import Workers
 from anabranch.models import Activation
 from anabranch.optim import Rule, RuleName, Schedule
-from anabranch.options.config import Config, Device, ModelOptions, Steps, World
-from anabranch.options.model import ModelDescription
 from anabranch.strategies import Strategy
-from anabranch.strategies.shard import Rows
 from anabranch.training.build import build_network
+from anabranch.training.config.model import ModelDescription
+from anabranch.training.config.schema import Config, Device, ModelOptions, Steps, World
 from anabranch.training.plans import TRAINING, training
 
 _LEFT_ALONE = {

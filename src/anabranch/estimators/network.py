@@ -15,10 +15,10 @@ from sklearn.utils.validation import check_is_fitted, validate_data
 from torch import Tensor, nn
 
 from anabranch.comm.base import Communicator
+from anabranch.data.examples import Rows
 from anabranch.data.targets import weight_tensor
 from anabranch.errors import UsageError
 from anabranch.estimators.holdout import Best, HeldOut, divided
-from anabranch.estimators.namesakes import course, rate_name
 from anabranch.estimators.notes import Notes
 from anabranch.estimators.parameters import (
     Arithmetic,
@@ -36,13 +36,11 @@ from anabranch.estimators.parameters import (
 )
 from anabranch.estimators.persistence import Kept
 from anabranch.estimators.rows import Labelled, Matrix, as_tensor, fill, rows_of, tell_range, weights_of
+from anabranch.estimators.sklearn_compat import course, rate_name
 from anabranch.estimators.workers import Workers, workers_of
 from anabranch.objectives import Outputs
 from anabranch.objectives.outputs import with_weights
 from anabranch.optim import Rule, Schedule
-from anabranch.options.config import Config, Device, ParallelOptions, World
-from anabranch.options.settled import settled
-from anabranch.options.steps import TRIAL, tell_idle
 from anabranch.strategies import (
     Convergence,
     EpochReport,
@@ -54,13 +52,15 @@ from anabranch.strategies import (
 )
 from anabranch.strategies.catalogue import find
 from anabranch.strategies.monitor import Watch
-from anabranch.strategies.shard import Rows
-from anabranch.system.torch_modes import with_default_modes
 from anabranch.training.build import build_network
+from anabranch.training.config.schema import Config, Device, ParallelOptions, World
+from anabranch.training.config.settled import settled
+from anabranch.training.config.steps import TRIAL, tell_idle
 from anabranch.training.device import with_device
 from anabranch.training.placed import placed
 from anabranch.training.plans import Phase
 from anabranch.training.supervise import Supervision, supervise
+from anabranch.utils.torch_modes import with_default_modes
 
 Auto = Literal["auto"]
 ClassWeight = Literal["balanced"] | dict[Any, float] | None

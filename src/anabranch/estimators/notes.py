@@ -6,8 +6,8 @@ from dataclasses import replace
 
 from anabranch.comm.base import Communicator
 from anabranch.estimators.holdout import Best
-from anabranch.notices import notice
 from anabranch.strategies import EpochReport, Silent, TaskState
+from anabranch.utils.notices import notice
 
 Say = Callable[[EpochReport, float], None]
 """Show an epoch, and the seconds that it took."""

@@ -10,9 +10,9 @@ import safetensors
 from anabranch import __version__
 from anabranch.errors import AnabranchError, StorageError
 from anabranch.estimators.packing import ESTIMATORS, Packer, unpack, upgrade_state
-from anabranch.system.files import write_bytes
-from anabranch.system.tensorfile import tensor_bytes
-from anabranch.system.torch_modes import with_default_modes
+from anabranch.utils.files import write_bytes
+from anabranch.utils.tensorfile import tensor_bytes
+from anabranch.utils.torch_modes import with_default_modes
 
 FORMAT = 1
 _KEY = "anabranch"  # of the metadata

@@ -33,20 +33,20 @@ from anabranch.estimators.parameters import (
 from anabranch.estimators.persistence import Kept
 from anabranch.estimators.rows import CHUNK, Matrix, as_tensor, rows_of, tell_range
 from anabranch.estimators.workers import Workers, workers_of
-from anabranch.evaluation.likelihood import scores, top_partition
-from anabranch.evaluation.partition import RUNS, STEPS, LogPartition
 from anabranch.kernels import Array
 from anabranch.models import DBN, RBM
 from anabranch.models.gibbs import Gibbs, imputed, tempered_states
+from anabranch.objectives.evaluation.likelihood import scores, top_partition
+from anabranch.objectives.evaluation.partition import RUNS, STEPS, LogPartition
 from anabranch.objectives.likelihood import start_at
 from anabranch.optim import Rule
-from anabranch.options.config import BiasStart, Config, Device, TrainingOptions, World
 from anabranch.strategies import EpochReport, SampledAveraging, Strategy, strategy
 from anabranch.strategies.catalogue import Options
-from anabranch.system.cores import using_threads
-from anabranch.system.started import IN_ONE_PROCESS
-from anabranch.system.torch_modes import with_default_modes
+from anabranch.training.config.schema import BiasStart, Config, Device, TrainingOptions, World
 from anabranch.training.device import using_device, with_device
+from anabranch.utils.cores import using_threads
+from anabranch.utils.launch_info import IN_ONE_PROCESS
+from anabranch.utils.torch_modes import with_default_modes
 
 Algorithm = Literal["pcd", "cd"]
 INITIAL_STD = 0.01  # of weights, as in scikit-learn

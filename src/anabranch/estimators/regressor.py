@@ -9,12 +9,12 @@ from torch import Tensor, nn
 
 from anabranch.errors import UsageError
 from anabranch.estimators.mlp import Perceptron
-from anabranch.estimators.namesakes import check_left_alone, rate_name
 from anabranch.estimators.parameters import in_its_manner
 from anabranch.estimators.rows import Matrix
+from anabranch.estimators.sklearn_compat import check_left_alone, rate_name
 from anabranch.estimators.workers import Workers, workers_of
 from anabranch.kernels import Array
-from anabranch.system.torch_modes import with_default_modes
+from anabranch.utils.torch_modes import with_default_modes
 
 
 class MLPRegressor(RegressorMixin, Perceptron):

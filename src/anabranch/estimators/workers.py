@@ -16,22 +16,22 @@ from anabranch.comm.simulated import SimulatedWorld
 from anabranch.comm.staging import reaching
 from anabranch.comm.tensors import gather_all, share_tensors
 from anabranch.data import Examples
+from anabranch.data.examples import Rows
 from anabranch.data.sketch import ROWS, Sketch, sketch
 from anabranch.errors import DataError, UsageError
 from anabranch.estimators.parameters import RandomState, seed_of, whole
 from anabranch.estimators.rows import rows_of
-from anabranch.notices import notice
 from anabranch.objectives.numerics import Numerics
-from anabranch.options.config import Config, ParallelOptions, World
-from anabranch.records.progress import Silence
 from anabranch.strategies import Shard, Strategy
-from anabranch.strategies.shard import Rows
-from anabranch.system.cores import useful_threads
-from anabranch.system.started import group_ranks, in_pool, on_its_own, started_ranks, torch_ranks
-from anabranch.training import drive
+from anabranch.training import backend
+from anabranch.training.config.schema import Config, ParallelOptions, World
 from anabranch.training.device import using_device, with_products
 from anabranch.training.partitions import check_partitioned, check_uncarried, partition_sizes
+from anabranch.training.progress import Silence
 from anabranch.training.world import check_started, joins_nobody, own_cores, with_world
+from anabranch.utils.cores import useful_threads
+from anabranch.utils.launch_info import group_ranks, in_pool, on_its_own, started_ranks, torch_ranks
+from anabranch.utils.notices import notice
 
 R = TypeVar("R")
 
@@ -139,12 +139,12 @@ class Workers:
         """What `program`, which trains such a `model` on this process's `examples`, returns on each of its workers."""
         products = with_products(numerics, model, self.examples(examples), batch).products
         if self.comm and numerics.products == "auto":
-            products = drive.share_products(self.comm, products)
+            products = backend.share_products(self.comm, products)
         with replace(numerics, products=products).in_force():
-            where: drive.World = self.comm or SimulatedWorld(self.count)
+            where: backend.World = self.comm or SimulatedWorld(self.count)
             where = CarriedWorld(self.comm, self.count) if self.comm and self.carried else where
             threads = 1 if self.carried else self.threads(model, batch)
-            return drive.on_ranks(lambda comm: program(reaching(comm, numerics.device)), where, threads, Silence())
+            return backend.on_ranks(lambda comm: program(reaching(comm, numerics.device)), where, threads, Silence())
 
 
 @contextmanager

@@ -12,9 +12,9 @@ from anabranch.data import Note
 from anabranch.errors import AnabranchError, CheckpointError, DivergedError, Interrupted, UsageError
 from anabranch.experiments.processes import MODULE, CellProcess
 from anabranch.objectives import Precision
-from anabranch.records.folder import RunFolder, saved_config
-from anabranch.records.reading import read_record
-from anabranch.system.files import make_folder, write_json
+from anabranch.training.folder import RunFolder, saved_config
+from anabranch.training.reading import read_record
+from anabranch.utils.files import make_folder, write_json
 
 RESULT = "result.json"
 SAID = "said.txt"

@@ -7,9 +7,9 @@ from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn
 
 from anabranch.experiments.cell import Cell, Outcome
-from anabranch.system.others import disturbance
-from anabranch.system.output import say
-from anabranch.wording import counted
+from anabranch.utils.formatting import counted
+from anabranch.utils.others import disturbance
+from anabranch.utils.output import say
 
 NOTABLE_SECONDS = 5.0
 DRIFT = 1.5  # a factor by which the time in all must change to be said again

@@ -18,10 +18,10 @@ from anabranch.errors import UsageError, no_mpi_library
 from anabranch.experiments.cell import Cell, dtype_begun
 from anabranch.experiments.paper import Paper, Scope
 from anabranch.objectives import Precision
-from anabranch.options.config import Arithmetic
-from anabranch.system.cores import cores
-from anabranch.system.launch import find_mpirun, mpirun_command
+from anabranch.training.config.schema import Arithmetic
 from anabranch.training.device import decided
+from anabranch.utils.cores import cores
+from anabranch.utils.launch import find_mpirun, mpirun_command
 
 World = Literal["auto", "simulated", "mpi"]
 

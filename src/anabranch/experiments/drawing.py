@@ -8,7 +8,7 @@ from matplotlib.axes import Axes
 from matplotlib.ticker import LogLocator, NullFormatter, NullLocator, StrMethodFormatter
 
 from anabranch.experiments.findings import Line, Panel, Picture
-from anabranch.simulate.drawing import BLUE, GREEN, VERMILLION, looks, new_figure, save, wrapped
+from anabranch.simulation.drawing import BLUE, GREEN, VERMILLION, looks, new_figure, save, wrapped
 
 WIDTH, HEIGHT = 4.6, 3.6  # inches of a panel
 COLOURS = (BLUE, VERMILLION, GREEN, "#CC79A7", "#E69F00", "#56B4E9", "#000000")  # Okabe and Ito

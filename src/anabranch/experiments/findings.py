@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 from statistics import mean, stdev
 from typing import Any, TypeVar
 
-from anabranch.wording import counted, markdown_table
+from anabranch.utils.formatting import counted, markdown_table
 
 TEXTS = ("", "series", "how")  # heads of columns that hold no figures
 

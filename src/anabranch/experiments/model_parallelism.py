@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 
 from anabranch.experiments.cell import Cell, Outcome
 from anabranch.experiments.findings import Entry, Line
-from anabranch.wording import counted
+from anabranch.utils.formatting import counted
 
 
 @dataclass(frozen=True)

@@ -13,7 +13,7 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from types import ModuleType
 
-from anabranch.report.wanted import PAGES
+from anabranch.experiments.report.wanted import PAGES
 
 ONE_CORE = dict.fromkeys(("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS"), "1")
 """For each: matrix products of several processes would else fight for all cores."""

@@ -10,9 +10,9 @@ from anabranch.experiments.cell import Cell, Outcome
 from anabranch.experiments.drawing import draw
 from anabranch.experiments.findings import Findings, markdown
 from anabranch.experiments.paper import AS_EVER, Paper, Scope
-from anabranch.system.environment import environment
-from anabranch.system.files import write_json, write_text
-from anabranch.wording import counted
+from anabranch.utils.environment import environment
+from anabranch.utils.files import write_json, write_text
+from anabranch.utils.formatting import counted
 
 NAME = "results.json"
 

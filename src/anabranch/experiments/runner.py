@@ -11,9 +11,9 @@ from anabranch.errors import AnabranchError, Interrupted
 from anabranch.experiments.cell import Cell, Outcome, conclude, finished, is_held, start
 from anabranch.experiments.course import Course
 from anabranch.experiments.processes import CellProcess
-from anabranch.system.files import make_folder
-from anabranch.system.others import LoadWatch
-from anabranch.system.signals import StopFlag
+from anabranch.utils.files import make_folder
+from anabranch.utils.others import LoadWatch
+from anabranch.utils.signals import StopFlag
 
 PATIENCE_SECONDS = 120.0  # for a cell that was asked to stop, which ends at the end of an epoch
 HASTE_SECONDS = 10.0  # for one that was asked twice

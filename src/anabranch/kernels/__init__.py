@@ -1,4 +1,4 @@
-"""The matrix products of a step, and fused passes between them, compiled by Numba; and noise.
+"""Numba kernels and matmul backends.
 
 A pass over memory that is out of the cache costs as much as its arithmetic many times over, and a call of torch some
 10 µs where products of a millisecond have emptied the caches; so whatever happens to the same numbers happens in one

@@ -1,4 +1,4 @@
-"""Plain torch modules whose parameters are views of one flat tensor: RBM, DBN, multilayer perceptron, CNN."""
+"""RBM, DBN, MLP and CNN, with tensor and pipeline parallelism."""
 
 from anabranch.models.dbn import DBN
 from anabranch.models.flat import flat_parameters, trained_parameters

@@ -85,7 +85,7 @@ class RBM(nn.Module):
 
     groups: tuple[int, ...] = ()
     place = 0, 0
-    """How many hidden units come before and after those whose weights are here: see `anabranch.split.rbm`."""
+    """How many hidden units come before and after those whose weights are here: see `anabranch.models.parallel.rbm`."""
 
     def complete(self, x: Tensor) -> Tensor:
         """The input of the visible units from all hidden ones, where `x` [batch, visible] is that from those here."""

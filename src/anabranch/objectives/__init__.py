@@ -1,4 +1,4 @@
-"""Flat weights, and the loss and gradient of a batch: contrastive divergence, back-propagation."""
+"""Losses and gradients, metrics and likelihoods."""
 
 from anabranch.objectives.backprop import BackPropagation, Loss
 from anabranch.objectives.base import Objective, Precision, Ready

@@ -27,7 +27,7 @@ Loss = Callable[[Tensor, Tensor], Tensor]
 """(output [batch, …], targets [batch, …]) to the mean loss over the batch, []."""
 
 _LOSS = "loss:"  # prefix of the state of the loss
-_STANDARD = ("torch.nn.modules.", "anabranch.models.", "anabranch.split.")
+_STANDARD = ("torch.nn.modules.", "anabranch.models.")
 
 
 class BackPropagation(Objective):

@@ -8,7 +8,7 @@ import torch
 
 from anabranch.kernels.products import PLAIN, using
 from anabranch.objectives.base import Precision, pattern_dtype, weight_dtype
-from anabranch.system.tf32 import allowing_tf32
+from anabranch.utils.tf32 import allowing_tf32
 
 _DEVICE = torch.device("cpu")
 

@@ -7,6 +7,7 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from anabranch.kernels.products import PLAIN, in_force
+from anabranch.models.parallel.network import SplitNetwork
 from anabranch.objectives.backprop import BackPropagation, Loss
 from anabranch.objectives.base import Objective, Precision
 from anabranch.objectives.convolutional import faster
@@ -14,7 +15,6 @@ from anabranch.objectives.feedforward import FusedBackPropagation, SigmoidBackPr
 from anabranch.objectives.freezing import FusedUntilFrozen
 from anabranch.objectives.split import SplitBackPropagation
 from anabranch.objectives.wrapped import Penalised
-from anabranch.split.network import SplitNetwork
 
 Outputs = Literal["softmax", "logistic", "linear"]
 """softmax: one class of all. logistic: each class for itself, as in Dziwulski's document, equation 2.8.

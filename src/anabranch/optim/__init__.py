@@ -1,4 +1,4 @@
-"""Update rules of torch.optim on one flat tensor, with their schedules; line searches."""
+"""Optimizers, schedules and line searches on flat tensors."""
 
 from anabranch.optim.line_search import Directions, minimise
 from anabranch.optim.rule import (

@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from anabranch.errors import DivergedError, UsageError, flag
-from anabranch.global_state import exclusive
+from anabranch.utils.global_state import exclusive
 
 Directions = Literal["gradient", "conjugate-gradient"]
 Cost = Callable[[], tuple[float, Tensor]]

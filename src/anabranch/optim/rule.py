@@ -13,10 +13,10 @@ from torch import Tensor
 from torch.optim import lr_scheduler
 
 from anabranch.errors import UsageError, unknown_name
-from anabranch.global_state import exclusive
 from anabranch.kernels import Memory
 from anabranch.kernels.products import PLAIN, in_force
 from anabranch.kernels.update import momentum_step_of_all
+from anabranch.utils.global_state import exclusive
 
 RuleName = Literal["sgd", "adagrad", "adam", "adamw"]
 Schedule = Literal["constant", "linear", "cosine"]

@@ -1,4 +1,4 @@
-"""One algorithm, one paper, one file; and the catalogue of them."""
+"""One file per algorithm, and the parameter server."""
 
 from anabranch.strategies.admm import ADMM
 from anabranch.strategies.allreduce import Allreduce
@@ -16,7 +16,7 @@ from anabranch.strategies.fetch_push import FetchAdd, FetchPut
 from anabranch.strategies.gossip import Gossip
 from anabranch.strategies.hogwild import Hogwild
 from anabranch.strategies.monitor import EpochReport, Journal, Monitor, Silent, TaskState, Throughput
-from anabranch.strategies.own_pace.hosting import Hosting
+from anabranch.strategies.parameter_server.hosting import Hosting
 from anabranch.strategies.post_local import PostLocal
 from anabranch.strategies.project_adam import ProjectAdam
 from anabranch.strategies.sampled_averaging import SampledAveraging

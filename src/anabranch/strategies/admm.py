@@ -25,12 +25,12 @@ from dataclasses import dataclass
 
 from anabranch.comm.base import Communicator
 from anabranch.errors import UsageError, flag
-from anabranch.fields import check_ranges, option
 from anabranch.optim import DEFAULT_RULE, Rule
 from anabranch.strategies.declaration import declared
 from anabranch.strategies.task import Task
 from anabranch.strategies.tied import Course, TiedPart
 from anabranch.types import Step
+from anabranch.utils.fields import check_ranges, option
 
 _LARGEST = 1e6  # beyond it float32 has no digits left for anything but the penalty
 

@@ -19,14 +19,14 @@ from dataclasses import dataclass
 from anabranch.comm.base import Communicator
 from anabranch.comm.compression import check_compression, codec
 from anabranch.errors import UsageError, flag
-from anabranch.fields import option
 from anabranch.optim import DEFAULT_RULE, FlatOptimizer, Rule
-from anabranch.server.vectors import GRADIENTS, Push, check_push
 from anabranch.strategies.balance import Dealer
 from anabranch.strategies.declaration import declared
+from anabranch.strategies.parameter_server.vectors import GRADIENTS, Push, check_push
 from anabranch.strategies.sending import PUSH, Averager, balancing, compression
 from anabranch.strategies.task import Task
 from anabranch.types import Batch, Step
+from anabranch.utils.fields import option
 
 
 @declared("allreduce", "average the gradients at every step", steps="together")

@@ -18,15 +18,15 @@ from dataclasses import dataclass
 import torch
 
 from anabranch.comm.base import Communicator
-from anabranch.fields import check_ranges, option
 from anabranch.optim import DEFAULT_RULE, Rule
 from anabranch.strategies.declaration import declared
 from anabranch.strategies.outer import momentum_option, rate_option
-from anabranch.strategies.own_pace import Hosting
-from anabranch.strategies.own_pace.syncer import SYNCER, Push, Syncer, check_syncer, grace_option, joined
+from anabranch.strategies.parameter_server import Hosting
+from anabranch.strategies.parameter_server.syncer import SYNCER, Push, Syncer, check_syncer, grace_option, joined
 from anabranch.strategies.sending import compression
 from anabranch.strategies.task import Task
 from anabranch.types import Step
+from anabranch.utils.fields import check_ranges, option
 
 
 @declared("async-local", "diloco, each worker at its own pace; slow ones make fewer steps", steps="in rounds", gain=7)

@@ -29,7 +29,6 @@ from torch import Tensor
 from anabranch.comm.base import Communicator
 from anabranch.comm.compression import check_compression
 from anabranch.errors import UsageError, flag
-from anabranch.fields import check_ranges, option
 from anabranch.objectives import Objective
 from anabranch.optim import DEFAULT_RULE, FlatOptimizer, Rule
 from anabranch.strategies.balance import Dealer
@@ -39,6 +38,7 @@ from anabranch.strategies.rounds import Rounds
 from anabranch.strategies.sending import Averager, balancing, compression
 from anabranch.strategies.task import Task
 from anabranch.types import Batch, Step
+from anabranch.utils.fields import check_ranges, option
 
 
 @declared("averaging", "replicas learn alone, then their updates are averaged")

@@ -24,13 +24,13 @@ from dataclasses import dataclass
 
 from anabranch.comm.base import Communicator
 from anabranch.comm.compression import check_compression
-from anabranch.fields import check_ranges, option
 from anabranch.optim import DEFAULT_RULE, Rule
 from anabranch.strategies.declaration import declared
 from anabranch.strategies.outer import train_in_rounds
 from anabranch.strategies.sending import compression
 from anabranch.strategies.task import Task
 from anabranch.types import Step
+from anabranch.utils.fields import check_ranges, option
 
 
 @declared("bmuf", "averaging, and a momentum of the averaged updates", steps="in rounds")

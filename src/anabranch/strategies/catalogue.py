@@ -13,8 +13,8 @@ from anabranch.errors import UsageError, flag, unknown_name
 from anabranch.optim import DEFAULT_RULE, Rule
 from anabranch.strategies.base import Strategy
 from anabranch.strategies.declaration import Entry, declaration_of, declared_names, is_served
-from anabranch.strategies.own_pace.hosting import Hosting
-from anabranch.system.imports import Named, imported, is_path, raised
+from anabranch.strategies.parameter_server.hosting import Hosting
+from anabranch.utils.imports import Named, imported, is_path, raised
 
 _CLASSES = (
     "allreduce:Allreduce",

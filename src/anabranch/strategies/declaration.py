@@ -5,9 +5,9 @@ from collections.abc import Callable
 from dataclasses import dataclass, fields, is_dataclass
 from typing import Any, Literal, TypeVar
 
-from anabranch.fields import Option, options_of
 from anabranch.optim import Rule
 from anabranch.strategies.base import Strategy
+from anabranch.utils.fields import Option, options_of
 
 SIGNED_RULE = Rule(learning_rate=0.001)
 S = TypeVar("S", bound=Strategy)
@@ -86,8 +86,8 @@ def declared(
     """What a strategy of the catalogue says above its dataclass: see `Entry`.
 
     With a field `rule` it gets an update rule; with a field `hosting` its parameters may be on servers; with a field
-    `parts` each rank of a worker trains a part of the network by itself. Each field is an `anabranch.fields.option`;
-    what that says joins the class's documentation.
+    `parts` each rank of a worker trains a part of the network by itself. Each field is an
+    `anabranch.utils.fields.option`; what that says joins the class's documentation.
     """
 
     def noted(kind: type[S]) -> type[S]:

@@ -27,16 +27,16 @@ from torch.nn import functional as F
 
 from anabranch.comm.base import Communicator
 from anabranch.errors import unknown_name
-from anabranch.fields import check_ranges, option
 from anabranch.optim import DEFAULT_RULE, FlatOptimizer, Rule
 from anabranch.strategies.declaration import declared
 from anabranch.strategies.fragments import Fragments, delay_option, fragments_option
 from anabranch.strategies.outer import momentum_option, nesterov, rate_option
-from anabranch.strategies.own_pace import Hosting
-from anabranch.strategies.own_pace.syncer import SYNCER, Push, Syncer, check_syncer, grace_option, joined
+from anabranch.strategies.parameter_server import Hosting
+from anabranch.strategies.parameter_server.syncer import SYNCER, Push, Syncer, check_syncer, grace_option, joined
 from anabranch.strategies.sending import compression
 from anabranch.strategies.task import Task
 from anabranch.types import Step
+from anabranch.utils.fields import check_ranges, option
 
 Merge = Literal["radial", "mean"]
 

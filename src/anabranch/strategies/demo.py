@@ -21,13 +21,13 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from anabranch.comm.base import Communicator
-from anabranch.fields import check_ranges, option
 from anabranch.optim import Rule
 from anabranch.strategies.declaration import SIGNED_RULE, declared
 from anabranch.strategies.sending import check_undivided
 from anabranch.strategies.signs import sign_update, weight_decay_option
 from anabranch.strategies.task import Task
 from anabranch.types import Step
+from anabranch.utils.fields import check_ranges, option
 
 _EFFORT = 60  # of three transforms and the choice, in updates of a weight
 

@@ -34,17 +34,17 @@ from dataclasses import dataclass
 import torch
 
 from anabranch.comm.base import Communicator
-from anabranch.fields import check_ranges, option
 from anabranch.optim import DEFAULT_RULE, Rule
-from anabranch.server.update import Descend, RateSchedule
-from anabranch.server.vectors import GRADIENTS, Push
 from anabranch.strategies.declaration import declared
-from anabranch.strategies.own_pace import WINDOW, Hosting, Plan, Replica, asynchronous
-from anabranch.strategies.own_pace.neighbours import check_replicas, replica_option
-from anabranch.strategies.own_pace.quorum import check_quorum, quorum_option
+from anabranch.strategies.parameter_server import WINDOW, Hosting, Plan, Replica, asynchronous
+from anabranch.strategies.parameter_server.neighbours import check_replicas, replica_option
+from anabranch.strategies.parameter_server.quorum import check_quorum, quorum_option
+from anabranch.strategies.parameter_server.update import Descend, RateSchedule
+from anabranch.strategies.parameter_server.vectors import GRADIENTS, Push
 from anabranch.strategies.sending import PUSH, compression
 from anabranch.strategies.task import Task
 from anabranch.types import Step
+from anabranch.utils.fields import check_ranges, option
 
 WARM_START = "epochs, or a part of one, that the first worker trains alone"
 CAUTION = 10  # how much smaller a replica's own steps are than those of a server that adapts its rates (section 4.1)

@@ -30,16 +30,16 @@ from torch import Tensor
 
 from anabranch.comm.base import Communicator
 from anabranch.comm.compression import check_compression
-from anabranch.fields import check_ranges, option
 from anabranch.optim import DEFAULT_RULE, Rule
-from anabranch.server.update import Add
 from anabranch.strategies.declaration import declared
-from anabranch.strategies.own_pace import WINDOW, Hosting, Plan, Replica, asynchronous
-from anabranch.strategies.own_pace.quorum import check_quorum, quorum_option
+from anabranch.strategies.parameter_server import WINDOW, Hosting, Plan, Replica, asynchronous
+from anabranch.strategies.parameter_server.quorum import check_quorum, quorum_option
+from anabranch.strategies.parameter_server.update import Add
 from anabranch.strategies.rounds import Rounds
 from anabranch.strategies.sending import Averager, compression
 from anabranch.strategies.task import Task
 from anabranch.types import Step
+from anabranch.utils.fields import check_ranges, option
 
 
 @declared("easgd", "elastic averaging, each worker at its own pace", steps="on springs")

@@ -15,7 +15,17 @@ from torch import Tensor
 from anabranch.comm.base import Communicator
 from anabranch.objectives import Objective
 from anabranch.objectives.factors import SufficientFactors
-from anabranch.server.vectors import Cut, Push, add_products, chosen, effort, in_order, packed, uncut, without_factors
+from anabranch.strategies.parameter_server.vectors import (
+    Cut,
+    Push,
+    add_products,
+    chosen,
+    effort,
+    in_order,
+    packed,
+    uncut,
+    without_factors,
+)
 
 
 class FactorMean:

@@ -22,16 +22,16 @@ from dataclasses import dataclass
 import torch
 
 from anabranch.comm.base import Communicator
-from anabranch.fields import check_ranges, option
 from anabranch.objectives.base import number
 from anabranch.optim import DEFAULT_RULE, Rule
-from anabranch.server.update import Add, Put
 from anabranch.strategies.declaration import declared
-from anabranch.strategies.own_pace import WINDOW, Hosting, Plan, Replica, asynchronous
-from anabranch.strategies.own_pace.quorum import check_quorum, quorum_option
+from anabranch.strategies.parameter_server import WINDOW, Hosting, Plan, Replica, asynchronous
+from anabranch.strategies.parameter_server.quorum import check_quorum, quorum_option
+from anabranch.strategies.parameter_server.update import Add, Put
 from anabranch.strategies.sending import compression
 from anabranch.strategies.task import Task
 from anabranch.types import Step
+from anabranch.utils.fields import check_ranges, option
 
 
 @declared("fetch-put", "fetch, learn, put, as Ma 2014 has it, each worker at its own pace", plain=True, overwrites=True)

@@ -5,7 +5,7 @@ from itertools import pairwise
 from typing import Any
 
 from anabranch.errors import UsageError, flag
-from anabranch.fields import option
+from anabranch.utils.fields import option
 
 _FRAGMENTS, _DELAY = 4, 2
 

@@ -18,12 +18,12 @@ from typing import Literal, get_args
 from anabranch.comm.base import Communicator
 from anabranch.comm.requests import Every
 from anabranch.errors import unknown_name
-from anabranch.fields import check_ranges, option
 from anabranch.optim import DEFAULT_RULE, Rule
 from anabranch.strategies.declaration import declared
 from anabranch.strategies.judged import mean_of
 from anabranch.strategies.task import Task
 from anabranch.types import Step
+from anabranch.utils.fields import check_ranges, option
 
 Graph = Literal["ring", "random", "exponential"]
 _WEIGHTS = 120  # tag

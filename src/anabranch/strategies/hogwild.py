@@ -20,13 +20,13 @@ from typing import ClassVar
 import torch
 
 from anabranch.comm.base import Communicator
-from anabranch.fields import option
 from anabranch.optim import DEFAULT_RULE, Rule
-from anabranch.server.update import Descend
 from anabranch.strategies.declaration import declared
-from anabranch.strategies.own_pace import Hosting, Plan, Replica, asynchronous
+from anabranch.strategies.parameter_server import Hosting, Plan, Replica, asynchronous
+from anabranch.strategies.parameter_server.update import Descend
 from anabranch.strategies.task import Task
 from anabranch.types import Step
+from anabranch.utils.fields import option
 
 
 @declared(

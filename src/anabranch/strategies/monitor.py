@@ -127,7 +127,7 @@ class Monitor(Protocol):
         ...
 
     def on_traffic(self, traffic: dict[str, Any]) -> None:
-        """What a task came to whose workers went at their own pace: see `anabranch.server.traffic`."""
+        """Report the push and fetch statistics of an asynchronous task."""
         ...
 
     def checkpoint_due(self) -> bool:

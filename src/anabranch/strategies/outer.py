@@ -19,7 +19,6 @@ from torch import Tensor
 
 from anabranch.comm.base import Communicator
 from anabranch.comm.compression import NONE
-from anabranch.fields import option
 from anabranch.optim import FlatOptimizer, Rule
 from anabranch.strategies.averaging import average_updates
 from anabranch.strategies.judged import mean_of
@@ -27,6 +26,7 @@ from anabranch.strategies.rounds import Rounds
 from anabranch.strategies.sending import Averager
 from anabranch.strategies.task import Task
 from anabranch.types import Step
+from anabranch.utils.fields import option
 
 
 class Outer(Protocol):

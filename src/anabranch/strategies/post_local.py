@@ -17,7 +17,6 @@ from dataclasses import dataclass
 
 from anabranch.comm.base import Communicator
 from anabranch.comm.compression import check_compression
-from anabranch.fields import check_ranges, option
 from anabranch.optim import DEFAULT_RULE, Rule
 from anabranch.strategies.allreduce import in_lockstep
 from anabranch.strategies.averaging import average_updates
@@ -27,6 +26,7 @@ from anabranch.strategies.rounds import Rounds
 from anabranch.strategies.sending import Averager, compression
 from anabranch.strategies.task import Task
 from anabranch.types import Step
+from anabranch.utils.fields import check_ranges, option
 
 
 @declared("post-local", "allreduce at first, then averaging")

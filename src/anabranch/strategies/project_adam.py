@@ -22,18 +22,18 @@ from dataclasses import dataclass
 
 from anabranch.comm.base import Communicator
 from anabranch.errors import UsageError, flag
-from anabranch.fields import check_ranges, option
 from anabranch.optim import DEFAULT_RULE, Rule
-from anabranch.server.update import Descend
-from anabranch.server.vectors import Push
 from anabranch.strategies.declaration import declared
 from anabranch.strategies.downpour import WARM_START, Downpour
-from anabranch.strategies.own_pace import Hosting
-from anabranch.strategies.own_pace.neighbours import replica_option
-from anabranch.strategies.own_pace.quorum import quorum_option
+from anabranch.strategies.parameter_server import Hosting
+from anabranch.strategies.parameter_server.neighbours import replica_option
+from anabranch.strategies.parameter_server.quorum import quorum_option
+from anabranch.strategies.parameter_server.update import Descend
+from anabranch.strategies.parameter_server.vectors import Push
 from anabranch.strategies.sending import PUSH
 from anabranch.strategies.task import Task
 from anabranch.types import Step
+from anabranch.utils.fields import check_ranges, option
 
 ONE_SERVER = Hosting("ranks", 1)
 

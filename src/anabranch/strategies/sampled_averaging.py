@@ -22,12 +22,12 @@ from dataclasses import dataclass
 from functools import partial
 
 from anabranch.comm.base import Communicator
-from anabranch.fields import check_ranges, option
 from anabranch.optim import Directions, minimise
 from anabranch.strategies.declaration import declared
 from anabranch.strategies.shard import Draws
 from anabranch.strategies.task import Task
 from anabranch.types import Step
+from anabranch.utils.fields import check_ranges, option
 
 
 @declared(

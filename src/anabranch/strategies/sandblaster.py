@@ -29,15 +29,15 @@ from typing import Literal
 
 from anabranch.comm.base import Communicator
 from anabranch.errors import UsageError, flag
-from anabranch.fields import check_ranges, option
 from anabranch.optim import DEFAULT_RULE, Rule
 from anabranch.optim.batch import Backtracking, ConjugateGradients, Direction, LimitedMemory, Search, StrongWolfe
 from anabranch.strategies.batch import Minimisation, coordinate, hold_shard, work
 from anabranch.strategies.declaration import declared
-from anabranch.strategies.own_pace.hosting import Hosting
-from anabranch.strategies.own_pace.served import survivors
+from anabranch.strategies.parameter_server.hosting import Hosting
+from anabranch.strategies.parameter_server.served import survivors
 from anabranch.strategies.task import Task
 from anabranch.types import Step
+from anabranch.utils.fields import check_ranges, option
 
 ONE_SERVER = Hosting("ranks", 1)
 

@@ -10,12 +10,12 @@ from anabranch.comm.compression import NONE, GradualMean, codec
 from anabranch.comm.compression.codec import low_rank
 from anabranch.comm.compression.low_rank import LowRankMean
 from anabranch.errors import UsageError, flag
-from anabranch.fields import option
-from anabranch.server.vectors import GRADIENTS, Push
 from anabranch.strategies.balance import Dealer
 from anabranch.strategies.factor_mean import FactorMean
+from anabranch.strategies.parameter_server.vectors import GRADIENTS, Push
 from anabranch.strategies.task import Task
 from anabranch.types import Batch
+from anabranch.utils.fields import option
 
 PUSH = (
     "whether fully connected layers are sent as the vectors whose products are their gradients, and multiplied where "

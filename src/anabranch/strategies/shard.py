@@ -9,6 +9,7 @@ from torch import Tensor
 
 from anabranch.comm.base import Communicator
 from anabranch.data import sharding
+from anabranch.data.examples import Rows
 from anabranch.errors import UsageError, flag
 from anabranch.types import Batch
 
@@ -16,20 +17,6 @@ Draws = Literal["same", "own", "shard"]
 """Of random minibatches: every rank the same, each its own from all the data, each its own from its shard."""
 
 SERVES = -1  # the rank, among the workers, of one that is no worker
-
-
-class Rows(Protocol):
-    """Examples that are read by their numbers: `data.Examples`, or what computes them on the way."""
-
-    def __len__(self) -> int: ...
-
-    def take(self, index: Tensor, dtype: torch.dtype) -> Batch:
-        """The examples at `index` [batch] int64."""
-        ...
-
-    def chunks(self, size: int, dtype: torch.dtype) -> Iterator[Batch]:
-        """All examples in order, at most `size` at a time."""
-        ...
 
 
 @runtime_checkable

@@ -4,7 +4,7 @@ from typing import Any
 
 from torch import Tensor
 
-from anabranch.fields import option
+from anabranch.utils.fields import option
 
 
 def weight_decay_option() -> Any:

@@ -19,12 +19,12 @@ import torch
 from torch import Tensor
 
 from anabranch.comm.base import Communicator
-from anabranch.fields import check_ranges, option
 from anabranch.optim import Rule
 from anabranch.strategies.declaration import SIGNED_RULE, declared
 from anabranch.strategies.signs import sign_update, weight_decay_option
 from anabranch.strategies.task import Task
 from anabranch.types import Step
+from anabranch.utils.fields import check_ranges, option
 
 
 @declared("signsgd", "workers vote on the sign of each weight's step", plain=True, steps="together", signed=True)

@@ -20,7 +20,6 @@ from torch import Tensor
 
 from anabranch.comm.base import Communicator
 from anabranch.comm.compression import check_compression
-from anabranch.fields import check_ranges, option
 from anabranch.optim import DEFAULT_RULE, Rule
 from anabranch.strategies.declaration import declared
 from anabranch.strategies.outer import momentum_option, rate_option
@@ -28,6 +27,7 @@ from anabranch.strategies.rounds import Rounds
 from anabranch.strategies.sending import Averager, compression
 from anabranch.strategies.task import Task
 from anabranch.types import Step
+from anabranch.utils.fields import check_ranges, option
 
 
 @declared("slowmo", "averaging, with a slow momentum that follows the schedule", steps="in rounds", gain=2)

@@ -24,7 +24,6 @@ from torch import Tensor
 
 from anabranch.comm.base import Communicator
 from anabranch.comm.compression import GradualMean, codec
-from anabranch.fields import check_ranges, option
 from anabranch.optim import DEFAULT_RULE, Rule
 from anabranch.strategies.declaration import declared
 from anabranch.strategies.fragments import Fragments, delay_option, fragments_option
@@ -33,6 +32,7 @@ from anabranch.strategies.rounds import Rounds
 from anabranch.strategies.sending import check_undivided, compression
 from anabranch.strategies.task import Task
 from anabranch.types import Step
+from anabranch.utils.fields import check_ranges, option
 
 _IN_FLIGHT = 2  # a value of a fragment's `owed`; 1 means that its mean has arrived but is not applied yet
 

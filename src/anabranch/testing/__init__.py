@@ -1,4 +1,4 @@
-"""The contracts that strategies keep, ours and a user's own, and the small tasks that try them."""
+"""Contract tests for built-in and user-defined strategies."""
 
 from anabranch.testing.checks import BrokenContract
 from anabranch.testing.contract import check_strategy, check_world

@@ -1,1 +1,1 @@
-"""From options to results: data and model made ready, trained, measured."""
+"""Configuration, trainer, backends, callbacks, checkpoints and the run directory."""

@@ -17,13 +17,13 @@ from anabranch.models.convolutional.network import layers as cnn_layers
 from anabranch.models.dbn import rbms
 from anabranch.models.mlp import layers as mlp_layers
 from anabranch.objectives.numerics import FLOAT32, Numerics
-from anabranch.options.config import ModelOptions
-from anabranch.options.model import ModelDescription
 from anabranch.seeding import derive_seed, generator, private_generators
-from anabranch.system.imports import Named, imported, raised
-from anabranch.system.torch_modes import default_modes
+from anabranch.training.config.model import ModelDescription
+from anabranch.training.config.schema import ModelOptions
+from anabranch.training.model_checks import as_taken, try_out
 from anabranch.training.pictures import convolutional, fitting_network
-from anabranch.training.trial import as_taken, try_out
+from anabranch.utils.imports import Named, imported, raised
+from anabranch.utils.torch_modes import default_modes
 
 TABLE_LAYERS = (100,)
 """Of a DBN: columns of a table hardly excite a second layer, which then tells all examples alike."""

@@ -5,8 +5,8 @@ import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from anabranch.records.progress import Display
-from anabranch.system.others import LoadWatch
+from anabranch.training.progress import Display
+from anabranch.utils.others import LoadWatch
 
 _AFTER = 5.0  # seconds of training
 _MUCH = 0.25  # of the cores' time

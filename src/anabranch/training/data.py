@@ -10,12 +10,12 @@ from anabranch.data.division import FindIds
 from anabranch.data.former import formerly_scaled
 from anabranch.errors import DataError, flag
 from anabranch.objectives.numerics import Numerics
-from anabranch.options.config import Config
-from anabranch.records.folder import RunFolder
-from anabranch.records.progress import Display
 from anabranch.training.build import untried_model
+from anabranch.training.config.schema import Config
+from anabranch.training.folder import RunFolder
 from anabranch.training.input_types import id_finder
-from anabranch.wording import COLUMNS, wrapped
+from anabranch.training.progress import Display
+from anabranch.utils.formatting import COLUMNS, wrapped
 
 
 def load_data(config: Config, display: Display, noted: Note | None = None) -> Dataset:

@@ -14,8 +14,9 @@ import torch
 from anabranch.comm.abilities import virtual_time
 from anabranch.comm.base import Communicator, Request
 from anabranch.data.augmentation.rows import augmented
+from anabranch.data.examples import Rows
 from anabranch.errors import Interrupted, PeerLost
-from anabranch.strategies.shard import Rows, rows_in
+from anabranch.strategies.shard import rows_in
 from anabranch.training.prefetching import ASKED, NUMBERS, Prefetched, Prefetcher, X, Y
 from anabranch.training.run import ResolvedRun
 from anabranch.training.weighting import packed

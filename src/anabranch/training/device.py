@@ -8,18 +8,18 @@ import torch
 from torch import nn
 
 from anabranch.kernels.products import PLAIN, Ways
-from anabranch.kernels.products.trial import remembered
+from anabranch.kernels.products.autotune import remembered
 from anabranch.models import DBN, RBM
-from anabranch.notices import notice
 from anabranch.objectives import Precision
 from anabranch.objectives.feedforward import units_of
 from anabranch.objectives.numerics import Numerics
-from anabranch.options.config import Arithmetic, Config
-from anabranch.options.tables import stored_config
-from anabranch.records.folder import RunFolder
-from anabranch.system import gpus
-from anabranch.system.started import local_rank
+from anabranch.training.config.schema import Arithmetic, Config
+from anabranch.training.config.tables import stored_config
+from anabranch.training.folder import RunFolder
 from anabranch.training.limit import Products, median_seconds, step
+from anabranch.utils import gpus
+from anabranch.utils.launch_info import local_rank
+from anabranch.utils.notices import notice
 
 FASTER = 1.3  # times as fast as float32 is fast
 WORTH_A_TRIAL = 10**9  # weights times examples: an epoch of a tenth of a second

@@ -17,19 +17,19 @@ from anabranch.comm.base import Communicator, Feature
 from anabranch.errors import PeerLost
 from anabranch.models import DBN, RBM
 from anabranch.models.flat import lay_out
+from anabranch.models.parallel.cells import Cell, leaves
+from anabranch.models.parallel.layout import WORD, evenly
+from anabranch.models.parallel.network import SplitNetwork
+from anabranch.models.parallel.rbm import SplitRBM
 from anabranch.models.state import state_tensors
-from anabranch.records.journal import RunJournal
-from anabranch.records.replica import ReplicaJournal
-from anabranch.split.cells import Cell, leaves
-from anabranch.split.layout import WORD, evenly
-from anabranch.split.network import SplitNetwork
-from anabranch.split.rbm import SplitRBM
-from anabranch.system.tensorfile import mapped
 from anabranch.training.build import classifier_layers, layers, outlined
+from anabranch.training.journal import RunJournal
 from anabranch.training.plans import FINE_TUNING, TRAINING
 from anabranch.training.pretrain import layer_name
 from anabranch.training.replica import divided
+from anabranch.training.replica_journal import ReplicaJournal
 from anabranch.training.run import NO_OBJECTS, ResolvedRun
+from anabranch.utils.tensorfile import mapped
 
 
 def named(ranks: Sequence[int], each: int, servers: int) -> str:
@@ -77,7 +77,7 @@ class Divided:
         """Some hidden units of each layer of a DBN; of another network what its plan gives this rank.
 
         Raises:
-            UsageError: as `anabranch.split.plan`.
+            UsageError: as `anabranch.models.parallel.plan`.
         """
         assert isinstance(journal, ReplicaJournal)
         run, whole = self._run, self._model

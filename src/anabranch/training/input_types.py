@@ -22,9 +22,9 @@ from anabranch.data.ids import IdType
 from anabranch.data.magnitude import sample_rows
 from anabranch.data.ranges import ranges
 from anabranch.errors import UsageError, flag
-from anabranch.notices import notice
-from anabranch.training.trial import candidate_shapes, output_of, trial_rows
+from anabranch.training.model_checks import candidate_shapes, output_of, trial_rows
 from anabranch.types import Batch
+from anabranch.utils.notices import notice
 
 _LOOKUPS = (F.embedding, F.embedding_bag, F.one_hot)
 _CASTS = {"long", "int", "short", "to", "type", "type_as", "as_tensor", "tensor"}

@@ -3,8 +3,8 @@
 import math
 
 from anabranch.data import Dataset, Examples
-from anabranch.evaluation.likelihood import likelihood
 from anabranch.models import DBN
+from anabranch.objectives.evaluation.likelihood import likelihood
 from anabranch.strategies import EpochReport, TaskState
 from anabranch.strategies.task import Measure
 

@@ -15,15 +15,15 @@ from anabranch.data import Dataset, Examples, Scale, Sketch, sketch
 from anabranch.data.dataset import Partitions
 from anabranch.data.division import Division
 from anabranch.data.labels import number
-from anabranch.data.lazy.asked import Asked
+from anabranch.data.lazy.lazy_dataset import Asked
 from anabranch.data.magnitude import offset_of, variance_of
 from anabranch.data.ranges import ranges, stored
 from anabranch.data.scaling import Scaling, fit
 from anabranch.errors import DataError, UsageError
-from anabranch.notices import notice
-from anabranch.records.progress import Display
 from anabranch.strategies import Strategy
 from anabranch.strategies.catalogue import SELF_CONTAINED, is_self_contained
+from anabranch.training.progress import Display
+from anabranch.utils.notices import notice
 
 _UNEVEN = 1.25  # the largest part over the smallest, from where it is said
 

@@ -12,7 +12,7 @@ from anabranch.errors import UsageError, flag
 from anabranch.models import Activation
 from anabranch.models.convolutional import Convolutional, FullyConnected, Shape, network
 from anabranch.models.convolutional.catalogue import ARCHITECTURES
-from anabranch.options.model import ModelDescription
+from anabranch.training.config.model import ModelDescription
 
 
 def fitting_network(model: ModelDescription, dataset: Dataset) -> ModelDescription:

@@ -8,9 +8,10 @@ import torch
 from torch import Tensor
 
 from anabranch.data import Examples
+from anabranch.data.examples import Rows
 from anabranch.data.ids import cast_ids
 from anabranch.data.transfer import moved, sent
-from anabranch.strategies.shard import Renewed, Rows, rows_in, taken_each
+from anabranch.strategies.shard import Renewed, rows_in, taken_each
 from anabranch.types import Batch
 
 SHARE = 0.5  # of a GPU's free memory, up to which examples are kept there: the rest is for the model

@@ -6,13 +6,13 @@ from functools import partial
 from typing import Generic, TypeVar, cast
 
 from anabranch.comm.base import Communicator
-from anabranch.evaluation.measures import CHUNK
-from anabranch.options.config import Config
-from anabranch.options.phase import Draw, PhaseOptions
+from anabranch.objectives.evaluation.measures import CHUNK
 from anabranch.seeding import derive_seed
 from anabranch.strategies import Strategy, strategy
 from anabranch.strategies.catalogue import find
 from anabranch.strategies.declaration import Entry
+from anabranch.training.config.phase import Draw, PhaseOptions
+from anabranch.training.config.schema import Config
 from anabranch.training.pretrain import Pretraining
 from anabranch.training.supervise import Supervision
 

@@ -16,8 +16,9 @@ import torch
 from torch import Tensor
 
 from anabranch.comm.base import Communicator, Request
+from anabranch.data.examples import Rows
 from anabranch.errors import PeerLost
-from anabranch.strategies.shard import Renewed, Rows, rows_in
+from anabranch.strategies.shard import Renewed, rows_in
 from anabranch.types import Batch
 
 AHEAD = 2

@@ -19,6 +19,7 @@ from torch import Tensor
 
 from anabranch.comm.base import Communicator
 from anabranch.data import Examples
+from anabranch.data.examples import Rows
 from anabranch.kernels import numbered_states
 from anabranch.models import DBN, RBM
 from anabranch.objectives import Accumulated, Objective, Precision
@@ -26,10 +27,10 @@ from anabranch.objectives.contrastive import check_settings
 from anabranch.objectives.denoising import check_corruption
 from anabranch.objectives.layerwise import contrastive_divergence, denoising
 from anabranch.objectives.likelihood import start_at
-from anabranch.options.phase import Draw
 from anabranch.seeding import derive_seed
 from anabranch.strategies import Journal, Shard, Staged, Stopping, Strategy, Task, as_it_is, carry_out
-from anabranch.strategies.shard import Renewed, Rows, rows_in, taken_each
+from anabranch.strategies.shard import Renewed, rows_in, taken_each
+from anabranch.training.config.phase import Draw
 from anabranch.training.likelihood_watch import LikelihoodWatch
 from anabranch.training.placed import placed
 from anabranch.types import Batch

@@ -16,9 +16,9 @@ from torch import Tensor, nn
 from anabranch.comm.base import Communicator
 from anabranch.errors import PeerLost
 from anabranch.models import DBN
+from anabranch.models.parallel.team_sync import Concerted
 from anabranch.models.state import is_not_a_parameter, load_state_tensors, state_tensors
-from anabranch.records.journal import RunJournal
-from anabranch.split.concert import Concerted
+from anabranch.training.journal import RunJournal
 from anabranch.training.run import ResolvedRun
 
 Tensors = Callable[[], dict[str, Tensor]]

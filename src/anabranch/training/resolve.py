@@ -13,7 +13,7 @@ from anabranch.data import Dataset, check_sharding, check_unit_interval, smalles
 from anabranch.data.augmentation.rows import augmented
 from anabranch.data.dealing import SHUFFLED, arranged
 from anabranch.data.encoding import MOST_CATEGORIES
-from anabranch.data.lazy.asked import Asked
+from anabranch.data.lazy.lazy_dataset import Asked
 from anabranch.data.magnitude import (
     offset_of,
     tell_absent_classes,
@@ -23,30 +23,30 @@ from anabranch.data.magnitude import (
     variance_of,
 )
 from anabranch.errors import UsageError, flag
-from anabranch.evaluation.likelihood import possible
 from anabranch.models import DBN, mlp
 from anabranch.models.mlp import UNITS
 from anabranch.objectives import Precision, warm_up
+from anabranch.objectives.evaluation.likelihood import possible
 from anabranch.objectives.feedforward import units_of
 from anabranch.objectives.numerics import FLOAT32
-from anabranch.options.checks import check_ranges, check_settled
-from anabranch.options.config import Config
-from anabranch.options.phase import PhaseOptions
-from anabranch.options.settled import chosen_steps, settled
-from anabranch.options.steps import TRIAL, tell_idle
-from anabranch.records.eventfiles import check_tensorboard
-from anabranch.records.progress import Display
-from anabranch.records.trackers import check_tracker
-from anabranch.system.cores import set_threads, useful_threads
 from anabranch.training import plans
 from anabranch.training.build import fitting_model, outlined
+from anabranch.training.config.checks import check_ranges, check_settled
+from anabranch.training.config.phase import PhaseOptions
+from anabranch.training.config.schema import Config
+from anabranch.training.config.settled import chosen_steps, settled
+from anabranch.training.config.steps import TRIAL, tell_idle
 from anabranch.training.device import decided, decided_on_gpu, with_device, with_products
+from anabranch.training.eventfiles import check_tensorboard
+from anabranch.training.model_checks import as_taken, for_trials, try_alone
 from anabranch.training.plans import Phase
+from anabranch.training.progress import Display
 from anabranch.training.run import NO_OBJECTS, ResolvedRun, UserObjects
 from anabranch.training.supervise import Supervision
-from anabranch.training.trial import as_taken, for_trials, try_alone
+from anabranch.training.trackers import check_tracker
 from anabranch.training.weighting import weighed
-from anabranch.wording import COLUMNS, wrapped
+from anabranch.utils.cores import set_threads, useful_threads
+from anabranch.utils.formatting import COLUMNS, wrapped
 
 TAKING_ANY_SIZE = (nn.Embedding, nn.EmbeddingBag, _NormBase, nn.LayerNorm, nn.GroupNorm, nn.RMSNorm)
 

@@ -10,22 +10,22 @@ from torch import nn
 
 from anabranch.comm.base import Communicator
 from anabranch.data import Dataset
-from anabranch.evaluation.measures import Metric
 from anabranch.models import DBN
+from anabranch.models.parallel.layout import WORD
+from anabranch.models.parallel.plan import SplitPlan, plan
 from anabranch.objectives import Loss
+from anabranch.objectives.evaluation.measures import Metric
 from anabranch.objectives.numerics import Numerics
-from anabranch.options.config import Config
-from anabranch.options.model import ModelDescription
-from anabranch.records.record import Record
-from anabranch.split.layout import WORD
-from anabranch.split.plan import SplitPlan, plan
 from anabranch.strategies import Hosting
-from anabranch.strategies.own_pace.meeting import by_first
-from anabranch.strategies.own_pace.served import survivors
+from anabranch.strategies.parameter_server.meeting import by_first
+from anabranch.strategies.parameter_server.served import survivors
 from anabranch.training import plans
 from anabranch.training.build import Build, build_model, with_classes
+from anabranch.training.config.model import ModelDescription
+from anabranch.training.config.schema import Config
 from anabranch.training.plans import Phase
 from anabranch.training.pretrain import Pretraining
+from anabranch.training.record import Record
 from anabranch.training.supervise import Supervision
 
 C = TypeVar("C", bound=Communicator)
@@ -158,7 +158,7 @@ class ResolvedRun:
         """How `network`, of the task of that name, is cut for the ranks of a worker.
 
         Raises:
-            UsageError: as `anabranch.split.plan`.
+            UsageError: as `anabranch.models.parallel.plan`.
         """
         step = WORD if task == plans.FINE_TUNING else 1  # as the layers were cut that have the weights
         if self.phase_of(task).entry.parts is not None:

@@ -15,43 +15,43 @@ from anabranch.comm.abilities import offstage, time_spent, virtual_time
 from anabranch.comm.base import Communicator, Feature
 from anabranch.comm.staging import reaching
 from anabranch.comm.tensors import share_tensors
+from anabranch.data.examples import Rows
 from anabranch.errors import AnabranchError, Interrupted, PeerLost, flag
-from anabranch.evaluation.guessing import AgainstGuessing, loss_of_guessing
 from anabranch.models import DBN
+from anabranch.models.parallel.network import SplitNetwork
 from anabranch.models.state import ModuleState, unfreeze_trained
+from anabranch.objectives.evaluation.guessing import AgainstGuessing, loss_of_guessing
 from anabranch.objectives.sharing import share_state
-from anabranch.options.phase import PhaseOptions
-from anabranch.options.steps import TRIAL
-from anabranch.records.eventfiles import EventFiles
-from anabranch.records.folder import RunFolder
-from anabranch.records.gallery import write_gallery
-from anabranch.records.journal import RunJournal
-from anabranch.records.progress import Display
-from anabranch.records.record import Record
-from anabranch.records.summary import describe_ranks, restore_finished, write_results
-from anabranch.records.trackers import TimeLimit, Tracker
-from anabranch.split.network import SplitNetwork
 from anabranch.strategies import Hosting, Shard, Staged, Strategy, as_it_is
-from anabranch.strategies.shard import Rows
 from anabranch.strategies.task import OBJECTIVE
 from anabranch.strategies.ties import memory
-from anabranch.system import gpus
-from anabranch.system.signals import StopFlag
+from anabranch.training.config.phase import PhaseOptions
+from anabranch.training.config.steps import TRIAL
 from anabranch.training.data import same_data
 from anabranch.training.data_servers import Read, as_they_are, examples, prefetched, with_data_servers
 from anabranch.training.divided import Divided
-from anabranch.training.examination import Examination
+from anabranch.training.evaluator import Examination
+from anabranch.training.eventfiles import EventFiles
+from anabranch.training.folder import RunFolder
+from anabranch.training.gallery import write_gallery
+from anabranch.training.journal import RunJournal
 from anabranch.training.likelihood_watch import LikelihoodWatch
 from anabranch.training.placed import placed
 from anabranch.training.plans import FINE_TUNING, TRAINING, Phase, taking_part
 from anabranch.training.prefetching import Prefetcher
 from anabranch.training.pretrain import pretrain
+from anabranch.training.progress import Display
+from anabranch.training.record import Record
 from anabranch.training.replica import ModelReplica, Undivided
 from anabranch.training.run import ResolvedRun, living, on_first, serving
 from anabranch.training.speed import with_speeds, works
+from anabranch.training.summary import describe_ranks, restore_finished, write_results
 from anabranch.training.supervise import Supervision, supervise
+from anabranch.training.trackers import TimeLimit, Tracker
 from anabranch.training.weighting import packed
-from anabranch.wording import memory_text
+from anabranch.utils import gpus
+from anabranch.utils.formatting import memory_text
+from anabranch.utils.signals import StopFlag
 
 
 @dataclass(frozen=True)

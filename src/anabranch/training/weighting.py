@@ -7,10 +7,10 @@ import torch
 from torch import Tensor
 
 from anabranch.data import Dataset, Examples
-from anabranch.data.lazy.asked import Asked
+from anabranch.data.lazy.lazy_dataset import Asked
 from anabranch.errors import UsageError, flag, unknown_name
 from anabranch.objectives.outputs import with_weights
-from anabranch.wording import separated
+from anabranch.utils.formatting import separated
 
 
 def weighed(dataset: Dataset, class_weight: str | None, *, usual_loss: bool) -> Dataset:

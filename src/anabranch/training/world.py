@@ -16,18 +16,18 @@ from anabranch.comm.base import Communicator, Feature
 from anabranch.comm.processes import PROCESSES
 from anabranch.comm.tensors import gather_all, share_text
 from anabranch.errors import AnabranchError, UsageError, flag, unknown_name
-from anabranch.fields import Usual
-from anabranch.notices import notice
-from anabranch.options.checks import check_before_launch
-from anabranch.options.config import TERMS, Config, World
-from anabranch.records.progress import Display
-from anabranch.server.probe import ProbeResult, probe
 from anabranch.strategies.catalogue import find
-from anabranch.system import gpus
-from anabranch.system.cores import Allotment, allotment, least_share, unjoined_share
-from anabranch.system.files import write_text
-from anabranch.system.launch import has_mpirun
-from anabranch.system.started import (
+from anabranch.strategies.parameter_server.probe import ProbeResult, probe
+from anabranch.training.config.checks import check_before_launch
+from anabranch.training.config.schema import TERMS, Config, World
+from anabranch.training.progress import Display
+from anabranch.utils import gpus
+from anabranch.utils.cores import Allotment, allotment, least_share, unjoined_share
+from anabranch.utils.fields import Usual
+from anabranch.utils.files import write_text
+from anabranch.utils.formatting import counted
+from anabranch.utils.launch import has_mpirun
+from anabranch.utils.launch_info import (
     IN_ONE_PROCESS,
     announced_ranks,
     group_ranks,
@@ -38,7 +38,7 @@ from anabranch.system.started import (
     started_ranks,
     torch_ranks,
 )
-from anabranch.wording import counted
+from anabranch.utils.notices import notice
 
 ONE_NODE = frozenset({Feature.SHARED, Feature.WINDOW})  # what workers need that share all parameters, and count in turn
 SERVED = ProbeResult(False, "the strategy, or one of its options, needs a server")

@@ -45,7 +45,7 @@ def test_beside_a_file_of_one_array(tmp_path: Path, suffix: str) -> None:
     assert found.notes[0].startswith(f"used beside {path}: k49-train-labels{suffix} as its labels, k49-test-imgs")
 
 
-@pytest.mark.filterwarnings("ignore::anabranch.notices.Notice")
+@pytest.mark.filterwarnings("ignore::anabranch.utils.notices.Notice")
 def test_earlier_runs_go_on_without(tmp_path: Path) -> None:
     np.savez(tmp_path / "x_train.npz", X)
     np.savez(tmp_path / "y_train.npz", Y)

@@ -9,7 +9,7 @@ from torch import Tensor
 from anabranch.comm.checks import check_memory
 from anabranch.comm.mpi.progress import PROGRESS
 from anabranch.comm.reduce import HALF
-from anabranch.system.started import is_cuda_aware
+from anabranch.utils.launch_info import is_cuda_aware
 
 _NUMPY = frozenset({torch.float64, torch.float32, torch.int64, torch.int32, torch.int16, torch.int8, torch.uint8})
 

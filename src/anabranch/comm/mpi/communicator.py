@@ -23,7 +23,7 @@ from anabranch.comm.mpi.request import Expected, Stood, start_sending
 from anabranch.comm.mpi.window import open_window
 from anabranch.comm.shared_reduce import SharedReducer
 from anabranch.errors import Unsupported
-from anabranch.system.started import is_cuda_aware
+from anabranch.utils.launch_info import is_cuda_aware
 
 P = ParamSpec("P")
 R = TypeVar("R")

@@ -11,7 +11,7 @@ from anabranch.comm.mpi.library import MPI
 from anabranch.comm.processes import await_ranks
 from anabranch.comm.tensors import share_text
 from anabranch.errors import CommunicationError, UsageError
-from anabranch.system.started import joinable_ranks, started_ranks
+from anabranch.utils.launch_info import joinable_ranks, started_ranks
 
 _WAKING_SECONDS = 120.0  # for all ranks to come to their next message, after one has failed
 _FAILING_SECONDS = 2.0  # for all ranks to fail by themselves, where none can be woken

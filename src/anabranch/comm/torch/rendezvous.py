@@ -19,7 +19,7 @@ from torch.distributed.rendezvous import rendezvous
 
 from anabranch.comm.processes import await_ranks
 from anabranch.errors import UsageError
-from anabranch.system.started import STORE, group_ranks, on_one_machine, torch_ranks
+from anabranch.utils.launch_info import STORE, group_ranks, on_one_machine, torch_ranks
 
 LOOPBACK = "127.0.0.1"
 _NAMED = 8  # absent ranks in a sentence

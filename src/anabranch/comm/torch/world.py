@@ -7,7 +7,7 @@ from functools import cache
 from anabranch.comm.torch.communicator import TorchCommunicator
 from anabranch.comm.torch.rendezvous import find_store
 from anabranch.errors import UsageError, flag
-from anabranch.system.started import group_ranks, torch_ranks
+from anabranch.utils.launch_info import group_ranks, torch_ranks
 
 
 def join(expected: int) -> TorchCommunicator:

@@ -16,16 +16,16 @@ from anabranch.data.augmentation.description import Augmentation
 from anabranch.data.augmentation.drawn import Moves, noise_seeds, smoothing
 from anabranch.data.dataset import Dataset
 from anabranch.data.examples import CHUNK_ROWS, Examples
-from anabranch.data.lazy.asked import Asked
 from anabranch.data.lazy.items import seeds_of
+from anabranch.data.lazy.lazy_dataset import Asked
 from anabranch.data.pictures import check_channels_first, shape_of_pictures
 from anabranch.data.scaling import check_unscaled
 from anabranch.data.tensors import Array
 from anabranch.errors import UsageError, flag
 from anabranch.kernels import Memory, smooth_noise, warp
 from anabranch.seeding import derive_seed
-from anabranch.system.cores import set_threads
 from anabranch.types import Batch
+from anabranch.utils.cores import set_threads
 
 _STREAM = int.from_bytes(b"augment")
 

@@ -9,8 +9,8 @@ from torch.utils.data import Dataset as TorchDataset
 from torch.utils.data import IterableDataset, Subset, TensorDataset
 
 from anabranch.data.formats.arrays.numpy_files import MAP_ABOVE_BYTES
-from anabranch.data.lazy.asked import Columns, asked_once, standing_for
 from anabranch.data.lazy.items import Items
+from anabranch.data.lazy.lazy_dataset import Columns, asked_once, standing_for
 from anabranch.data.lazy.samples import Sample, array_of, sample_of, together
 from anabranch.data.lazy.stream import Stream
 from anabranch.data.tensors import Array

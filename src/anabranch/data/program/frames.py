@@ -9,7 +9,7 @@ import numpy as np
 from anabranch.data.formats.content import Content, Schema
 from anabranch.data.lazy.samples import array_of
 from anabranch.errors import UsageError
-from anabranch.notices import notice
+from anabranch.utils.notices import notice
 
 
 def is_frame(data: object) -> bool:

@@ -14,8 +14,8 @@ from anabranch.data.dataset import Dataset
 from anabranch.data.division import FindIds, Pool, assemble
 from anabranch.data.examples import Examples
 from anabranch.data.formats.content import Content, Header, Schema
-from anabranch.data.lazy.asked import Unread
 from anabranch.data.lazy.items import Items
+from anabranch.data.lazy.lazy_dataset import Unread
 from anabranch.data.lazy.stream import Stream
 from anabranch.data.parts import Parts, from_arrays, from_content
 from anabranch.data.preparation import Preparation

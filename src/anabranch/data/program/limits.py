@@ -4,8 +4,8 @@ from dataclasses import replace
 
 import numpy as np
 
-from anabranch.data.lazy.asked import Columns, Source, Unread
 from anabranch.data.lazy.items import Items
+from anabranch.data.lazy.lazy_dataset import Columns, Source, Unread
 from anabranch.data.lazy.samples import Sample
 from anabranch.data.lazy.stream import Stream
 from anabranch.data.scaling import Scale

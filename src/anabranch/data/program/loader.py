@@ -22,8 +22,8 @@ from anabranch.data.lazy.items import Items
 from anabranch.data.lazy.stream import Stream
 from anabranch.data.tensors import Array
 from anabranch.errors import UsageError
-from anabranch.notices import notice
 from anabranch.seeding import derive_seed, private_generators
+from anabranch.utils.notices import notice
 
 _STREAM = int.from_bytes(b"sampler")
 

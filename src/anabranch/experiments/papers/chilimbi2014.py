@@ -15,7 +15,7 @@ from anabranch.experiments.cell import Cell, Outcome
 from anabranch.experiments.findings import Comparison, Entry, Findings, Line, Panel, Picture, averages, whole
 from anabranch.experiments.paper import Repeats, Scope
 from anabranch.objectives import Precision
-from anabranch.wording import counted
+from anabranch.utils.formatting import counted
 
 NETWORK = "cnn:conv32@5-max2-conv64@5-max2-2000-dropout0.5-200-10"
 MACHINES, BATCH = 2, 50

@@ -7,6 +7,6 @@ A weight matrix [outputs, inputs] meets n examples in three kinds of products, i
     across   [outputs, n] × [n, inputs]          statistics, or the gradient of the weights
 """
 
-from anabranch.kernels.products.ways import PLAIN, Ways, in_force, using
+from anabranch.kernels.products.backends import PLAIN, Ways, in_force, using
 
 __all__ = ["PLAIN", "Ways", "in_force", "using"]

@@ -6,8 +6,8 @@ from functools import partial
 
 from torch import nn
 
-from anabranch.fields import Usual
 from anabranch.models.convolutional.lenet5 import lenet5
+from anabranch.utils.fields import Usual
 
 
 @dataclass(frozen=True)

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Protocol
 
-from anabranch.global_state import exclusive
+from anabranch.utils.global_state import exclusive
 
 Along = Callable[[float], tuple[float, float]]
 """The cost at a length along the direction, and its slope there."""

@@ -11,15 +11,15 @@ from anabranch.errors import PeerLost, ReceiveTimeout, flag
 from anabranch.optim.batch import Minimiser
 from anabranch.optim.batch.directions import GRADIENT
 from anabranch.optim.batch.minimiser import POINT
-from anabranch.server.messages import Final
-from anabranch.server.traffic import Traffic, WorkerTotals, added
-from anabranch.server.transport import FINISHED, SIGNALLED
 from anabranch.strategies.batch.holder import Holder, check_servers
 from anabranch.strategies.batch.messages import END, SAVE, BatchTag, OrderKind, ReportKind, WorkOrder, WorkReport
 from anabranch.strategies.batch.plan import Minimisation
 from anabranch.strategies.batch.vectors import Coordinated
-from anabranch.strategies.own_pace.ending import share_ending
-from anabranch.strategies.own_pace.epochs import Paces, Totals
+from anabranch.strategies.parameter_server.ending import share_ending
+from anabranch.strategies.parameter_server.epochs import Paces, Totals
+from anabranch.strategies.parameter_server.messages import Final
+from anabranch.strategies.parameter_server.traffic import Traffic, WorkerTotals, added
+from anabranch.strategies.parameter_server.transport import FINISHED, SIGNALLED
 from anabranch.strategies.portions import Portions
 from anabranch.strategies.task import Task
 from anabranch.types import Step

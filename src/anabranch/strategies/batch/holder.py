@@ -10,7 +10,7 @@ from anabranch.errors import PeerLost
 from anabranch.strategies.batch.messages import END, SAVE, BatchTag, ReportKind, WorkReport
 from anabranch.strategies.batch.plan import Minimisation
 from anabranch.strategies.batch.vectors import VectorShard, obey
-from anabranch.strategies.own_pace.ending import share_ending
+from anabranch.strategies.parameter_server.ending import share_ending
 from anabranch.strategies.task import Task
 
 

@@ -7,7 +7,7 @@ its own.
 from dataclasses import dataclass
 from enum import IntEnum, unique
 
-from anabranch.server.transport import Numbers
+from anabranch.strategies.parameter_server.transport import Numbers
 
 
 @unique

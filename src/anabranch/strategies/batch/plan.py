@@ -10,7 +10,7 @@ from torch import Tensor
 from anabranch.data import sharding
 from anabranch.optim import Rule
 from anabranch.optim.batch import Direction, Search
-from anabranch.server.partition import Piece, contiguous
+from anabranch.strategies.parameter_server.partition import Piece, contiguous
 from anabranch.strategies.shard import Shard
 
 _PORTIONS = 128  # of a batch, where nobody says how large one is

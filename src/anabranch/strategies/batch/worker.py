@@ -7,11 +7,11 @@ import torch
 from anabranch.comm.base import Communicator, Request
 from anabranch.comm.requests import Every
 from anabranch.seeding import derive_seed
-from anabranch.server.messages import Final
-from anabranch.server.traffic import WorkerTotals
-from anabranch.server.transport import SIGNALLED
 from anabranch.strategies.batch.messages import BatchTag, OrderKind, ReportKind, WorkOrder, WorkReport
 from anabranch.strategies.batch.plan import Minimisation
+from anabranch.strategies.parameter_server.messages import Final
+from anabranch.strategies.parameter_server.traffic import WorkerTotals
+from anabranch.strategies.parameter_server.transport import SIGNALLED
 from anabranch.strategies.shard import Renewed, rows_in
 from anabranch.strategies.task import Task
 

@@ -17,9 +17,9 @@ from anabranch.data.formats.content import is_earlier
 from anabranch.data.progress import with_progress
 from anabranch.data.tensors import Array
 from anabranch.errors import AnabranchError, DataError, UsageError
-from anabranch.global_state import exclusive
-from anabranch.system.cores import cores
-from anabranch.wording import quoted
+from anabranch.utils.cores import cores
+from anabranch.utils.formatting import quoted
+from anabranch.utils.global_state import exclusive
 
 _THREADED_ABOVE = 20_000  # pixels of a picture; of smaller ones most is Python's work, which threads do not share
 _ORIENTATION, _SIDEWAYS = 0x0112, range(5, 9)  # how a camera was held, where that exchanges height and width

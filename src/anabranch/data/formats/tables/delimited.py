@@ -26,7 +26,7 @@ from anabranch.data.progress import with_progress
 from anabranch.data.spelling import places
 from anabranch.data.tensors import Array
 from anabranch.errors import DataError
-from anabranch.wording import counted
+from anabranch.utils.formatting import counted
 
 _PIECE = 6 * BLOCK  # of text that is parsed at once: its numbers need eight bytes each until they are looked at
 _ROWS = 100  # at least, whatever their length: each column of each piece takes its time

@@ -9,7 +9,7 @@ from functools import cache
 import torch
 from torch import nn
 
-from anabranch.fitting.run import fit
+from anabranch.api.fit import fit
 from anabranch.models import mlp
 
 DATA = "mnist"

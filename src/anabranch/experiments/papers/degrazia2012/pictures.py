@@ -11,7 +11,7 @@ from anabranch.experiments.papers.degrazia2012.tables import (
     FIXED_SECONDS,
     pairs,
 )
-from anabranch.wording import counted
+from anabranch.utils.formatting import counted
 
 ERROR, SECONDS = "test error, %", "seconds of pretraining (simulated)"
 

@@ -10,16 +10,16 @@ from typing import Any
 
 import torch
 
-from anabranch.cluster import Cluster, Failure, Link, NetworkCosts, Pace, Placement, Straggling, load_cluster
+from anabranch.api.fit import fit
 from anabranch.comm.simulated import SimulatedCommunicator, SimulatedWorld
 from anabranch.experiments.papers.douillard.decoder import Decoder, cross_entropy
 from anabranch.experiments.papers.douillard.text import Windows, sources, spread
-from anabranch.fitting import fit
 from anabranch.optim import DEFAULT_RULE, Rule
-from anabranch.simulate.charged import Charged, Uncomputed
-from anabranch.simulate.timing import Lengths
+from anabranch.simulation.charged import Charged, Uncomputed
+from anabranch.simulation.cluster import Cluster, Failure, Link, NetworkCosts, Pace, Placement, Straggling, load_cluster
+from anabranch.simulation.timing import Lengths
 from anabranch.strategies import FixedEpochs, Shard, Task, strategy
-from anabranch.system.files import make_folder, write_json
+from anabranch.utils.files import make_folder, write_json
 
 Row = dict[str, float]
 SHRUNK = 1000  # times fewer weights on a wire as many times as slow: the same times, with fewer messages to simulate

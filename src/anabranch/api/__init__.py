@@ -1,0 +1,1 @@
+"""`fit`, `spread`, prediction and export."""

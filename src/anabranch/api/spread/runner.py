@@ -1,0 +1,330 @@
+"""One strategy, driven by the steps of one of the user's optimizers.
+
+A strategy is a loop itself, the same code that `fit` runs. Here it runs in a greenlet, which pauses where it wants a
+batch and where it would update the weights. The hooks before and after the optimizer's step resume it.
+"""
+
+import copy
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from dataclasses import dataclass
+from typing import Any, cast
+
+import torch
+from greenlet import greenlet
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from anabranch.api.spread.adapters import CheckedCommunicator, OwnLoop, OwnTask, sparse_parameters
+from anabranch.api.spread.buffers import BufferBroadcast
+from anabranch.api.spread.consistency import check_same_weights, find_differences
+from anabranch.api.spread.edits import Edits
+from anabranch.api.spread.scaler import ScalerStep, watching_scaler
+from anabranch.comm.base import Communicator
+from anabranch.comm.staging import reaching
+from anabranch.errors import UsageError
+from anabranch.models.flat import FlatParameters
+from anabranch.strategies import Averaging, Strategy, TaskState, catalogue
+from anabranch.strategies.task import CORRECTION
+from anabranch.utils.notices import notice
+
+_EDITS = "edits"
+_UNEQUAL_LOADS = (
+    "only some ranks have loaded weights into the module, or they have loaded different ones. Load the same weights on "
+    "every rank, or load before spread, which gives all ranks those of rank 0."
+)
+_CHECK_EVERY = 1024  # steps between two comparisons of the ranks' weights, after the powers of two below it
+
+
+@dataclass(frozen=True)
+class Setup:
+    """The objects that the runners of one module share.
+
+    Attributes:
+        guard: Surrounds each hook, and reports its errors to the other ranks.
+    """
+
+    module: nn.Module
+    optimizers: Sequence[Optimizer]
+    comm: Communicator
+    steps_per_epoch: int | None
+    buffers: BufferBroadcast
+    guard: Callable[[], AbstractContextManager[None]]
+
+
+@dataclass(frozen=True)
+class _Agreement:
+    """The result of comparing the ranks before an exchange.
+
+    Attributes:
+        any_loaded: Some rank has replaced its weights.
+        all_loaded: So have the others, unless the values that they loaded were their own.
+        announced: Some rank has replaced them with `load_state_dict`.
+        buffers_changed: Some rank has changed a buffer that is to be broadcast.
+        frozen: Indices of the parameters that are frozen on all ranks.
+    """
+
+    any_loaded: bool
+    all_loaded: bool
+    announced: bool
+    buffers_changed: bool
+    frozen: set[int]
+
+
+class Runner:
+    """Runs `strategy` on `parameters` whenever optimizer `number` of `setup` steps. Construction is collective."""
+
+    def __init__(self, setup: Setup, number: int, parameters: Mapping[str, nn.Parameter], strategy: Strategy) -> None:
+        self._setup, self._number, self._named, self._strategy = setup, number, parameters, strategy
+        self._optimizer = setup.optimizers[number]
+        self._built_in = bool(catalogue.name_of(strategy))
+        self.flat = FlatParameters(list(parameters.values()), master=True)
+        self._comm = reaching(setup.comm, self.flat.weights.device)
+        self._ids = {id(p) for p in self.flat.parameters}
+        self._mask_length = len(list(setup.module.parameters()))  # equal for all runners, in case ranks mix them up
+        self.edits = Edits(self.flat, {id(p) for p in self._optimized()})
+        # FedProx asks for a gradient only to add its own term, and must not communicate for that.
+        agree = None if isinstance(strategy, Averaging) else self._agree_on_gradient
+        self._loop = OwnLoop(self.flat, self._optimizer, sparse_parameters(setup.module, self.flat.parameters), agree)
+        self._agreement: _Agreement | None = None
+        self._shared_frozen: set[int] = set()
+        self._lockstep = self._prepared = False
+        self._start(TaskState())
+
+    @property
+    def steps(self) -> int:
+        """The number of steps so far."""
+        return self._task.steps
+
+    @contextmanager
+    def hooked(self) -> Iterator[None]:
+        """Follow the optimizer's steps within the context."""
+        with ExitStack() as stack:
+            stack.enter_context(self._optimizer.register_step_pre_hook(self._on_step))
+            stack.enter_context(self._optimizer.register_step_post_hook(self._on_step_end))
+            stack.enter_context(watching_scaler(self._optimizer, self._on_scaler_step))
+            yield
+
+    def finish(self) -> bool:
+        """Let the strategy end its last round. Return whether a rank has just loaded weights. Collective."""
+        self.flat.pull(freeze=False)  # a GAN may end with one network frozen, whose last round still counts
+        self._inspect(self.edits, any_size=True)
+        self._loop.finishing, self._agreement = True, None
+        announced = self._agree().announced
+        self._resume_after_update()
+        return announced
+
+    def state(self) -> dict[str, Tensor]:
+        """Return a copy of the weights and of the strategy's state, without communicating."""
+        self.flat.pull(freeze=False)
+        self._inspect(edits := copy.copy(self.edits))  # the loop may still undo its edits
+        # A built-in strategy keeps what it needs to send an unfinished message again.
+        tensors = self._task.state(settle=not self._built_in).tensors | {_EDITS: edits.state()}
+        return {"steps": torch.tensor(self.steps, device="cpu")} | {name: x.clone() for name, x in tensors.items()}
+
+    def check_state(self, state: Mapping[str, Tensor]) -> None:
+        """Raise a `UsageError` unless `state` has the entries of this strategy and these parameters."""
+        optional: tuple[str, ...] = (_EDITS, CORRECTION)
+        expected = {name: x for name, x in self.state().items() if not name.startswith((*optional, "optimizer."))}
+        wrong = [name for name, x in expected.items() if name not in state or state[name].shape != x.shape]
+        if self._built_in:  # other strategies may add entries as they run
+            optional += tuple(f"optimizer.{number}." for number in range(self._task.outer_optimizers))
+            wrong += [name for name in state if name not in expected and not name.startswith(optional)]
+        if wrong:
+            raise UsageError(
+                f"the state's entry '{wrong[0]}' is missing, unexpected or of another size. Load a state that was "
+                "saved with the same strategy, options and module."
+            )
+
+    def load(self, state: Mapping[str, Tensor]) -> None:
+        """Resume from what `state` has returned. Collective."""
+        self.flat.pull()
+        self._task.settle()
+        self._agreement = None
+        # Earlier releases kept the outer optimizer of a half-precision module in that precision.
+        half, dtype = (torch.float16, torch.bfloat16), self.flat.weights.dtype
+        tensors = {name: x.to(dtype) if x.dtype in half else x for name, x in state.items()}
+        self._start(TaskState((), int(state["steps"]), tensors))
+        self.edits.restore(state.get(_EDITS))
+        self._shared_frozen.clear()
+
+    def _start(self, state: TaskState) -> None:
+        self._task = task = OwnTask(self._loop, self._setup.steps_per_epoch, state)
+        # The built-in strategies send messages on all ranks in the same step. Others need not.
+        exchanges = ("allreduce", "allgather", *(("isend", "irecv") if self._built_in else ()))
+        comm = cast(Communicator, CheckedCommunicator(self._comm, exchanges, self._agree))
+
+        def run() -> None:
+            for _ in self._strategy.run(task, comm):
+                pass
+
+        self._program = greenlet(run)
+        self._program.switch()
+        self.flat.push()
+
+    def _on_scaler_step(self, step: ScalerStep) -> None:
+        with self._setup.guard():
+            self._begin_step(overflow=step.unscale())
+            if self._loop.overflow:
+                step.report_overflow()
+            self._prepared = step.fused or not self._loop.overflow
+            if not self._prepared:  # the scaler will not call the optimizer, but the round must count this step
+                self._end_step()
+
+    def _on_step(self, _: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        prepared, self._prepared = self._prepared, False
+        if prepared or self._loop.updating:  # a subclass's step may call that of its base, and both have the hooks
+            return None
+        closure = args[1] if len(args) > 1 else kwargs.get("closure")
+        if closure is None:
+            with self._setup.guard():
+                self._begin_step()
+            return None
+
+        def evaluate() -> Any:  # Lightning computes the gradients in the closure
+            loss = closure()
+            with self._setup.guard():
+                if not self._loop.updating:
+                    self._begin_step()
+                elif self._loop.replaced:
+                    raise UsageError(
+                        "this optimizer computes several gradients in a step: use a strategy that averages weights."
+                    )
+            return loss
+
+        return args[:1], kwargs | {"closure": evaluate}
+
+    def _on_step_end(self, *_: object) -> None:
+        with self._setup.guard():
+            self._end_step()
+
+    def _begin_step(self, *, overflow: bool = False) -> None:
+        """Run the strategy up to its update of the weights."""
+        self._check_parameters()
+        self.flat.pull()
+        self._inspect(self.edits)
+        if not self.steps:
+            self._restart_if_edited()
+        self._loop.used = [p.grad is not None for p in self.flat.parameters]
+        self._loop.overflow, self._agreement, self._lockstep = overflow, None, False
+        self._program.switch()
+        self.flat.push()
+
+    def _restart_if_edited(self) -> None:
+        """Before the first step, let the strategy start from weights that all ranks have changed alike. Collective."""
+        self._agreement = None
+        agreement = self._agree()
+        self.edits.clear()
+        if agreement.any_loaded and not find_differences(self._comm, {"": self.flat.weights}):
+            self._start(TaskState())
+        elif agreement.announced:
+            raise UsageError(_UNEQUAL_LOADS)
+
+    def _end_step(self) -> None:
+        """Run the strategy from the update to its next batch."""
+        if not self._loop.updating:
+            return
+        self.flat.pull()
+        self.edits.record_step()
+        if self.edits.loaded and self._comm.size == 1:
+            self._agree()  # no exchange would do it
+        self._resume_after_update()
+        steps = self.steps
+        loaded = self._agreement is not None and self._agreement.announced
+        if self._lockstep and (loaded or steps.bit_count() == 1 or steps % _CHECK_EVERY == 0):
+            # Ranks that make the same updates never find back together: report it now, not after hours.
+            check_same_weights(self._comm, self._named, self._setup.optimizers, steps, loaded=loaded)
+            self.flat.pull()
+        self.edits.record_exchange()
+
+    def _resume_after_update(self) -> None:
+        """Resume the strategy, and keep it from treating loaded weights as an update."""
+        weights, edits = self.flat.weights, self.edits
+        local = weights.clone() if (edits.loaded or edits.announced) and not self._lockstep else None
+        self._program.switch()
+        agreement = self._agreement
+        if agreement is None:
+            if local is not None and edits.loaded and self._built_in:
+                weights.copy_(local)
+        else:
+            edits.clear()
+            if not self._lockstep:
+                self._act_on(agreement, local)
+        self.flat.push()
+
+    def _act_on(self, agreement: _Agreement, local: Tensor | None) -> None:
+        """Average newly frozen parameters. If all ranks have loaded weights, restart from the mean of `local`."""
+        newly_frozen, self._shared_frozen = sorted(agreement.frozen - self._shared_frozen), agreement.frozen
+        for index in newly_frozen:
+            self._average(self.flat.parameters[index])
+        if agreement.announced and not agreement.all_loaded:
+            raise UsageError(_UNEQUAL_LOADS)
+        if not (agreement.any_loaded and agreement.all_loaded):
+            return
+        assert local is not None  # this rank is among those that have loaded
+        self._task.settle()
+        if self.steps:
+            self._average(local)
+        self.flat.weights.copy_(local)
+        if not self._loop.finishing:
+            if not agreement.announced:
+                notice("the weights were replaced between two steps. The strategy restarts from the new weights.")
+            self._start(TaskState((), self.steps))
+
+    def _average(self, tensor: Tensor) -> None:
+        """Replace `tensor` by its mean over the ranks, and keep its bits if they agree. Collective."""
+        if find_differences(self._comm, {"": tensor}):
+            self._comm.allreduce(mean := tensor.detach().to(self.flat.weights.dtype).flatten(), "mean")
+            tensor.copy_(mean.view(tensor.shape))
+
+    def _agree_on_gradient(self) -> None:
+        if self._agree().buffers_changed:
+            self._setup.buffers.share(self._comm)
+        self._lockstep = self._built_in
+
+    def _agree(self) -> _Agreement:
+        """Compare the ranks before the first exchange of a step. Collective.
+
+        Raises:
+            UsageError: They are at different steps, so that the exchange would pair the wrong messages or hang.
+        """
+        if self._agreement:
+            return self._agreement
+        loop, edits, count = self._loop, self.edits, len(self.flat.parameters)
+        place = 2 * self.steps + loop.finishing
+        flags = [loop.overflow, edits.loaded, not (edits.loaded or edits.announced), edits.loaded and edits.announced]
+        flags.append(self._setup.buffers.is_due())
+        padding = [False] * (self._mask_length - count)
+        masks = [*loop.used, *(index not in self.flat.frozen for index in range(count)), *padding, *padding]
+        message = torch.tensor([place, -place, self._number, -self._number, *flags, *masks], device="cpu")
+        self._comm.allreduce(message, "max")
+        last, first, highest, lowest, overflow, any_loaded, some_not, announced, buffers, *maxima = message.tolist()
+        if last + first or highest + lowest:
+            raise UsageError(
+                f"one rank has ended after {-first // 2:,} steps, and another has made more: give all ranks equally "
+                "many batches, as DistributedSampler does, and call the same optimizers in the same order."
+            )
+        if not loop.updating:
+            loop.used, loop.overflow = [bool(used) for used in maxima[:count]], bool(overflow)
+        frozen = {index for index in range(count) if not maxima[count + index]}
+        self._agreement = _Agreement(bool(any_loaded), not some_not, bool(announced), bool(buffers), frozen)
+        return self._agreement
+
+    def _inspect(self, edits: Edits, *, any_size: bool = False) -> None:
+        if edits.announced or not self._lockstep:  # inspecting waits for a GPU, and lockstep has its checksums
+            edits.inspect(any_size=any_size)
+
+    def _check_parameters(self) -> None:
+        if any(p.requires_grad and id(p) not in self._ids for p in self._optimized()):
+            raise UsageError(
+                "a parameter was unfrozen or added after spread, so the ranks would not share it. Call finish() first, "
+                "and then spread again."
+            )
+        if self.edits.announced and not self._ids <= {id(p) for p in self._setup.module.parameters()}:
+            raise UsageError(
+                "load_state_dict has replaced parameters that the optimizer holds. Load without assign=True, or before "
+                "creating the optimizer."
+            )
+
+    def _optimized(self) -> Iterator[Tensor]:
+        return (p for group in self._optimizer.param_groups for p in group["params"])

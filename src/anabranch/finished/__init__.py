@@ -1,1 +1,0 @@
-"""A finished run: read back, judged, sampled, exported."""

@@ -1,1 +1,0 @@
-"""Training in virtual time: sweeps over the number of workers, and timing without the mathematics."""

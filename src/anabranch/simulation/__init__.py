@@ -1,0 +1,1 @@
+"""Cluster descriptions, cost models, calibration and sweeps."""

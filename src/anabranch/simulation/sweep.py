@@ -1,0 +1,126 @@
+"""The same training on several numbers of simulated workers: which, and a table of what they learn."""
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from rich.box import SIMPLE_HEAD
+from rich.table import Table
+from rich.text import Text
+
+from anabranch.errors import UsageError, flag
+from anabranch.simulation.relative import Row, captions, held_out
+from anabranch.training.listing import result_text
+from anabranch.utils.formatting import counted, digits, seconds_text, visible
+
+DRAWN = 64  # workers of a time line that people can read
+
+
+def parse_counts(text: str) -> list[int]:
+    """Numbers of workers from a list such as '1,2,4'.
+
+    Raises:
+        UsageError: no list of positive whole numbers.
+    """
+    parts = [part.strip() for part in text.split(",")]
+    if not all(part.isascii() and part.isdigit() and int(part) > 0 for part in parts):
+        raise UsageError(f"'{text}' is no list of worker counts: write positive numbers with commas, as in 1,2,4,8.")
+    return list(dict.fromkeys(int(part) for part in parts))
+
+
+def traced_count(counts: Sequence[int], asked: int | None) -> int:
+    """The number of workers whose run gets a time line: as asked, or the largest that can be read; 0 for none.
+
+    Raises:
+        UsageError: it is not among `counts`.
+    """
+    if asked is None:
+        return max((count for count in counts if count <= DRAWN), default=0)
+    if asked not in (0, *counts):
+        listed = ", ".join(str(count) for count in counts)
+        raise UsageError(
+            f"{flag('trace')} {asked} is none of the numbers of workers ({listed}): name one of them, or 0."
+        )
+    return asked
+
+
+def answer(rows: Sequence[Row], target: float | None = None) -> list[str]:
+    """Which number of workers is fastest, and at what error: a sentence a line. `rows` are as `relative` makes them."""
+    timed = sorted((row for row in rows if row["seconds_per_epoch"]), key=lambda row: row["workers"])
+    if not timed:
+        return ["No run came to its end."]
+    base, best = timed[0], min(timed, key=lambda row: row["seconds_per_epoch"])
+    gain = "" if best is base else f", {digits(best['speed_up'])} times as fast as on {base['workers']}"
+    epoch = f"{counted(best['workers'], 'worker')}: {seconds_text(best['seconds_per_epoch'])} an epoch"
+    lines = [f"{'Fastest on' if timed[1:] else 'On'} {epoch}{gain}."]
+    if best.get("test_error") is not None:
+        other = "" if best is base else f", against {100 * base['test_error']:.2f} % on {base['workers']}"
+        lines.append(f"The {held_out(rows)} error there is {100 * best['test_error']:.2f} %{other}.")
+    if target is None:
+        return lines
+    goal = f"an error of {100 * target:.2f} %"
+    arrivals = [(row["seconds_to_target"], row["workers"]) for row in rows if row.get("seconds_to_target") is not None]
+    if not arrivals:
+        return [*lines, f"No run reached {goal}."]
+    seconds, workers = min(arrivals)
+    return [*lines, f"First at {goal}: {counted(workers, 'worker')}, after {seconds_text(seconds)}."]
+
+
+def learning_table(rows: Sequence[Row]) -> Table:
+    """What the runs have learnt, for a terminal."""
+    result = Table(title="error against workers")
+    error = f"{held_out(rows)} {'result' if any(row['test_error'] is None for row in rows) else 'error'}"
+    for name in ("workers", error, "loss of each layer", "epochs", "seconds of this machine"):
+        result.add_column(name, justify="right")
+    for r in rows:
+        layers = "  ".join(f"{value:.3f}" for value in r["layer_errors"])
+        epochs = " ".join(str(value) for value in r["epochs"])
+        result.add_row(str(r["workers"]), result_text(r), layers, epochs, f"{r['seconds']:.1f}")
+    return result
+
+
+def timing_table(rows: Sequence[Row], title: str, target: float | None = None) -> Table:
+    """The rows as `relative` makes them, for a terminal. "-" is what is not known.
+
+    Args:
+        rows: one for each number of workers.
+        title: above the table.
+        target: the test error (a fraction) that "seconds_to_target" is about; None shows no such column.
+    """
+    # Eleven columns fit into 80 only without blanks at the edges.
+    result = Table(title=Text(visible(title)), box=SIMPLE_HEAD, show_edge=False, padding=0)
+    result.caption = Text("\n".join(captions(rows, target)))
+    result.title_justify = result.caption_justify = "left"
+    columns = _columns(rows, target)
+    for header, _ in columns:
+        result.add_column(header, justify="right", no_wrap=True)
+    for row in rows:
+        result.add_row(*(cell(row) for _, cell in columns))
+    return result
+
+
+def _columns(rows: Sequence[Row], target: float | None) -> list[tuple[str, Callable[[Row], str]]]:
+    columns: list[tuple[str, Callable[[Row], str]]] = [
+        ("work-\ners", lambda row: f"{row['workers']}{'*' if row['oversubscribed'] else ''}"),
+        ("nodes", lambda row: str(row["nodes"])),
+        ("time/\nepoch", lambda row: _known(row["seconds_per_epoch"], seconds_text)),
+        ("speed\n-up", lambda row: _known(row["speed_up"], digits)),
+        ("effi-\nciency", lambda row: _known(row["efficiency"], lambda x: f"{100 * x:.1f} %")),
+        ("MB/\nworker", lambda row: _known(row["bytes_per_worker"], lambda x: digits(x / 1e6))),
+        ("com-\nputing", lambda row: _known(row["computing"], _share)),
+        ("wait-\ning", lambda row: _known(row["waiting"], _share)),
+        ("commun-\nicating", lambda row: _known(row["communicating"], _share)),
+    ]
+    if any(row.get("test_error") is not None for row in rows):
+        part = "test" if held_out(rows) == "test" else "valid."
+        columns.append((f"{part}\nerror", lambda row: _known(row.get("test_error"), lambda x: f"{100 * x:.2f} %")))
+    if target is not None:
+        columns.append(("time to\ntarget", lambda row: _known(row.get("seconds_to_target"), seconds_text)))
+    return columns
+
+
+def _share(fraction: float) -> str:
+    return f"{100 * fraction:.1f} %"
+
+
+def _known(value: Any, text: Callable[[Any], str]) -> str:
+    return "-" if value is None else text(value)

@@ -1,0 +1,198 @@
+"""The count of examples by which one rank ends an asynchronous task's epochs, the task itself, and saves.
+
+An epoch is as many examples as there are, whoever has used them: a fast worker goes over its shard more often than a
+slow one (Dean et al. 2012 divide the data likewise, and count what all replicas have done). Or a quorum ends it: see
+`quorum.py`.
+"""
+
+import time
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+
+from anabranch.strategies.monitor import Throughput
+from anabranch.strategies.parameter_server.quorum import LEFT_OUT, Quorum
+from anabranch.strategies.parameter_server.tracker import TaskTracker, Worker
+from anabranch.strategies.parameter_server.traffic import Traffic, WorkerTotals, added
+from anabranch.strategies.parameter_server.transport import FINISHED, SIGNALLED, TaskStatus
+from anabranch.strategies.task import Task
+
+_COUNTED = ("stop", "used", "lost", "begun_by_dead", "applied_of_dead")
+Rest = Callable[[Callable[[], None], int, bool], None]
+"""Called where epochs end with what is to be done while the task's weights are the server's, how many of them end, and
+whether to save a checkpoint afterwards."""
+
+
+class EpochTracker(TaskTracker):
+    """Knows how far all workers of `task` are together, and ends its epochs.
+
+    Args:
+        task: of this rank.
+        rest: brings the server's weights to the task.
+        gone: workers that died in earlier tasks.
+        quorum: ends the epochs in place of the count of examples.
+
+    Attributes:
+        stop: as `TaskStatus`'s.
+        used: examples in the pushes that this server has applied.
+        lost: examples that workers had begun and not pushed when they died.
+        begun_by_dead: examples that workers which died had begun.
+        applied_of_dead: those of them that were pushed, and applied.
+        dead: those that have died, the `gone` among them.
+    """
+
+    def __init__(
+        self, task: Task, rest: Rest, gone: frozenset[int] = frozenset(), quorum: Quorum | None = None
+    ) -> None:
+        self.stop = FINISHED if task.is_done else 0
+        self.dead = gone
+        self.used = self.lost = self.begun_by_dead = self.applied_of_dead = 0
+        self._task, self._rest, self._quorum = task, rest, quorum
+        self._counts = torch.zeros(4, dtype=torch.float64)  # examples, loss: now, and when the epoch began
+        task.keep("books", self._counts)  # as checkpoints call it
+
+    @property
+    def totals(self) -> tuple[int, float]:
+        """Examples that all workers have used, and the sum of their losses."""
+        return int(self._counts[0]), float(self._counts[1])
+
+    def status(self) -> TaskStatus:
+        """How the task stands."""
+        return TaskStatus(int(self._counts[0]), self.stop, len(self.dead), self._task.epoch)
+
+    def applied(self, examples: int, loss: float) -> None:
+        """So many more examples were used, with so great a sum of losses."""
+        self.used += examples
+        self.count(int(self._counts[0]) + examples, float(self._counts[1]) + loss)
+
+    def count(self, examples: int, loss: float) -> None:
+        """So many examples were used since the task began, with so great a sum of losses.
+
+        Where that ends several epochs at once, they share what was used equally.
+        """
+        self._counts[0], self._counts[1] = examples, loss
+        ended = min(examples // self._task.shard.total, self._task.stopping.limit) - self._task.epoch
+        if ended > 0 and not self._quorum and not self._task.is_done:  # after a signal, too: what is under way counts
+            self._end(ended)
+        if (signal_number := self._task.signal()) and not self.stop:
+            self.stopped(SIGNALLED + signal_number)
+
+    def finished(self, worker: Worker, epoch: int) -> None:
+        """It waits for the end of `epoch`, which may have come meanwhile."""
+        if self._quorum and epoch == self._task.epoch:
+            self._quorum.finished(worker.number)
+
+    def settle(self) -> None:
+        """End the epoch if a quorum has finished."""
+        if self._quorum and self._quorum.reached and not self._task.is_done:
+            self._task.note({LEFT_OUT: self._quorum.end()})
+            self._end(1)
+
+    def stopped(self, why: int) -> None:
+        """All should stop."""
+        self.stop = self.stop or why
+
+    def died(self, worker: Worker) -> None:
+        """What it had begun and nobody has seen is lost."""
+        self.dead |= {worker.number}
+        if self._quorum:
+            self._quorum.died(worker.number)
+        self.lost += worker.taken - worker.applied
+        self.begun_by_dead += worker.taken
+        self.applied_of_dead += worker.applied
+
+    def traffic(self, labours: Iterable[WorkerTotals], left_out: int) -> Traffic:
+        """What all came to, the living by their own words; they have `left_out` so many examples."""
+        labour = added(labours)
+        return Traffic(
+            computed=labour.computed + self.begun_by_dead,
+            pushed=labour.pushed + self.applied_of_dead,
+            applied=self.used,
+            lost=self.lost,
+            dead=sorted(self.dead),
+            left_out=None if self._quorum is None else left_out,
+            labour=labour,
+        )
+
+    def account(self) -> dict[str, Any]:
+        """All that is counted, and how far the task is."""
+        return {name: getattr(self, name) for name in _COUNTED} | {
+            "dead": sorted(self.dead),
+            "counts": self._counts.tolist(),
+            "quorum": self._quorum.account() if self._quorum else None,
+            "task": self._task.account(),
+        }
+
+    def succeed(self, account: dict[str, Any]) -> None:
+        """Know all that another tracker's `account` tells."""
+        for name in _COUNTED:
+            setattr(self, name, account[name])
+        self.dead |= set(account["dead"])
+        self._counts.copy_(torch.tensor(account["counts"], dtype=torch.float64))
+        self._task.succeed(account["task"])
+        if self._quorum and account["quorum"] is not None:
+            self._quorum.succeed(account["quorum"])
+
+    def lead(self) -> None:
+        """Count in the place of another one."""
+        self._task.lead()
+
+    def _end(self, epochs: int) -> None:
+        examples, loss = (self._counts[:2] - self._counts[2:]).tolist()
+        self._counts[2:] = self._counts[:2]
+        due = self._task.checkpoint_due()
+
+        def conclude() -> None:
+            for _ in range(epochs):
+                if not self._task.is_done and self._task.end_epoch(loss / examples, int(examples) // epochs):
+                    self.stop = FINISHED
+
+        self._rest(conclude, epochs, due)
+
+
+@dataclass(frozen=True)
+class Totals:
+    """Of one worker, since the task began.
+
+    Attributes:
+        examples: that it has used.
+        waiting: seconds in which it stood still for a fetch or a push.
+    """
+
+    examples: int
+    waiting: float
+
+
+class Paces:
+    """Differences between totals.
+
+    Args:
+        clock: of the world, in seconds. Where it stands still real seconds are taken, and nothing is known of waiting.
+    """
+
+    def __init__(self, clock: Callable[[], float]) -> None:
+        self._clock, self._at, self._real = clock, clock(), time.monotonic()
+        self._before: dict[int, Totals] = {}
+        self._ages = self._pushes = 0
+
+    def since(self, totals: Mapping[int, Totals]) -> list[Throughput]:
+        """What each worker, by its number, did since the last call."""
+        at, real = self._clock(), time.monotonic()
+        told, by_clock = at - self._at, at > self._at
+        seconds = told if by_clock else real - self._real
+        self._at, self._real = at, real
+        found = []
+        for number, now in sorted(totals.items()):
+            before = self._before.get(number, Totals(0, 0.0))
+            waiting = min(max(now.waiting - before.waiting, 0.0), seconds) if by_clock else None
+            found.append(Throughput(number, now.examples - before.examples, seconds - (waiting or 0.0), waiting))
+        self._before = dict(totals)
+        return found
+
+    def staleness(self, ages: int, pushes: int) -> float | None:
+        """Mean age of the pushes since the last call; so far there were `pushes`, with so great a sum of `ages`."""
+        older, more = ages - self._ages, pushes - self._pushes
+        self._ages, self._pushes = ages, pushes
+        return older / more if more else None

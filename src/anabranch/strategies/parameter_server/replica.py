@@ -1,0 +1,266 @@
+"""One worker of an asynchronous strategy: its copy of the parameters, and what it has under way with their owners."""
+
+import math
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+
+import torch
+from torch import Tensor
+
+from anabranch.comm.abilities import virtual_time
+from anabranch.comm.base import Communicator, Request
+from anabranch.errors import PeerLost, UsageError
+from anabranch.optim import clip
+from anabranch.strategies.parameter_server.quorum import Passes
+from anabranch.strategies.parameter_server.traffic import WorkerTotals
+from anabranch.strategies.parameter_server.transport import SIGNALLED, Fetch, PushInfo, Transport
+from anabranch.strategies.parameter_server.unpushed import Unpushed
+from anabranch.strategies.parameter_server.vectors import GRADIENTS, Push
+from anabranch.strategies.task import Task
+from anabranch.types import Batch, Step
+
+GO = 99  # tag of the word that the first worker has warmed the parameters up
+
+
+class Replica:
+    """A worker's place in an asynchronous run.
+
+    Args:
+        task: of this rank.
+        way: to the parameters.
+        comm: of all ranks.
+        workers: those of them that work, the first of whom warms the parameters up.
+        shards: how many there are.
+        overlap: whether fetches and pushes go on while this worker computes.
+        adopt: called with how many workers have died, when that has changed.
+        push: whether the factors of gradients are pushed, as the option of that name.
+        clip_norm: the greatest norm of a gradient that is.
+        await_end: where a quorum ends epochs: tells that this worker has finished its pass of that epoch, and is done
+            when that has ended.
+
+    Attributes:
+        weights: [P], this worker's copy: its objective's.
+        parameters: [P], to which its own steps go: the `weights`, unless several workers share a replica.
+        labour: what it has done so far.
+    """
+
+    def __init__(
+        self,
+        task: Task,
+        way: Transport,
+        comm: Communicator,
+        workers: range,
+        shards: int,
+        *,
+        overlap: bool,
+        adopt: Callable[[], None] | None = None,
+        push: Push = GRADIENTS,
+        clip_norm: float | None = None,
+        await_end: Callable[[int], Request] | None = None,
+    ) -> None:
+        self.weights, self.labour = task.objective.weights, WorkerTotals()
+        self.parameters = self.weights
+        self._task, self._way, self._comm, self._workers = task, way, comm, workers
+        self._clock, self._overlap, self._adopt = comm.clock, overlap, adopt
+        self._factors = None if push == GRADIENTS else Unpushed(task.objective, must=push == "vectors")
+        self._clip_norm = clip_norm
+        self._incoming = torch.empty_like(self.weights)
+        self._into, self._spare = self.weights, torch.empty_like(self.weights)
+        self._versions = [0] * shards  # of the weights
+        self._base = self._versions  # of those from which what is pushed next was computed
+        self._fetching: Fetch | None = None
+        self._asked = 0.0  # when that began
+        self._pushing: Request | None = None
+        self._note, self._taken, self._deaths = PushInfo(), 0, 0
+        self._told = 0.0  # of the seconds in which it has waited
+        self._began = comm.clock()
+        self._budget: float = task.shard.total * task.stopping.limit
+        self._await_end, self._rested = await_end, False
+        self._passes: Passes | None = None
+        if await_end:
+            self._passes, self._budget = Passes(task, way, self._stand_still), math.inf
+
+    @property
+    def epoch(self) -> int:
+        """Of all workers together, counted from 0."""
+        status = self._way.status
+        epoch = status.epoch if self._passes else status.examples // self._task.shard.total
+        return min(epoch, self._task.stopping.limit - 1)
+
+    @property
+    def at_end_of_pass(self) -> bool:
+        """Whether this worker may stand still after the batch at hand, for others: so push all that there is."""
+        return self._passes is not None and self._passes.at_end
+
+    @property
+    def left_out(self) -> int:
+        """Examples of this worker's passes that it has not used, for a quorum had ended the epochs."""
+        return self._passes.left_out if self._passes else 0
+
+    def batches(self, warm_start: int = 0) -> Iterator[tuple[int, Batch]]:
+        """This worker's minibatches, numbered from 0, until all workers together have used their examples.
+
+        Where a quorum ends epochs they are numbered anew after each time that the worker has stood still.
+        The first worker uses the first `warm_start` examples alone; the others wait for it.
+
+        Raises:
+            UsageError: a batch was used up without a `step`, by which the examples are counted.
+        """
+        if self._task.is_done:  # a run that was killed between its last epoch and its end
+            return
+        leads = self._comm.rank == self._workers[0]
+        cold = warm_start > 0
+        if cold and not leads:
+            self._await_go()
+            self._began = self._clock()
+        alone = warm_start if leads else 0
+        for number, batch in self._passes.batches(alone) if self._passes else enumerate(self._task.passes()):
+            status = self._way.status
+            if cold and leads and status.examples >= warm_start:
+                self._say_go()
+                cold = False
+            if status.stop or status.examples + self._note.examples >= self._budget:
+                break
+            self._taken += len(batch)
+            yield number, batch
+            if self.labour.computed < self._taken:
+                raise UsageError("a batch was taken and not accounted for: yield replica.step(loss, batch) for each.")
+            self._listen()
+        if cold and leads:
+            self._say_go()
+
+    def gradient(self, batch: Batch) -> tuple[float, Tensor]:
+        """The loss of `batch`, and its gradient [P], clipped; its factors are remembered for the next push."""
+        loss, gradient = (self._factors or self._task.objective).gradient(batch)
+        if self._clip_norm is not None:
+            factor = clip(gradient, self._clip_norm, self._task.objective.length)
+            if self._factors:
+                self._factors.scale(factor)
+        return loss, gradient
+
+    def step(self, loss: float, batch: Batch) -> Step:
+        """Account for a gradient that was computed."""
+        self.labour.computed += len(batch)
+        self._base = self._versions
+        self._note = PushInfo(self._note.examples + len(batch), self._note.loss + loss * len(batch))
+        return self._task.step(loss, batch)
+
+    def fetch(self, into: Tensor | None = None) -> None:
+        """Get the parameters into `weights`, or `into` another tensor [P]; return when they are here."""
+        self._begin_fetch(self.weights if into is None else into)
+        self._wait(self._fetching)
+        self._take_in()
+        self._base = self._versions
+
+    def refresh(self) -> None:
+        """Start to get the parameters; `weights` take them when they are here, which need not be now.
+
+        While one fetch is under way no other one is started. The first one is waited for, and so is the first one after
+        standing still.
+        """
+        if not self._overlap or not self.labour.fetches or self._rested:
+            self._rested = False
+            self.fetch()
+        elif self._fetching is None:
+            self._begin_fetch(self._incoming)
+
+    def catch_up(self) -> None:
+        """Take what has come since the last step."""
+        if self._fetching is not None and (len(self._workers) == 1 or self._is_timeless()):
+            self._wait(self._fetching)  # who works alone would take its own last steps back with what comes later
+        self._see_landed()
+        if self._fetching is not None and self._fetching.done():
+            self._take_in()
+
+    def push(self, x: Tensor, worth: float = 1.0) -> Tensor:
+        """Push `x` [P], which is given away; the memory that comes back for it holds zeros.
+
+        Of gradients `worth` is the learning rate with which they count, where a schedule changes it.
+        """
+        self._wait(self._pushing)
+        self.labour.pushes += 1
+        self.labour.pushed += self._note.examples
+        note = replace(self._note, waiting=self.labour.waiting - self._told, worth=worth)
+        self._pushing = self._way.start_push(x, self._base, note, self._factors.take() if self._factors else ())
+        self._note, self._told = PushInfo(), self.labour.waiting
+        if not self._overlap:
+            self._wait(self._pushing)
+        back, self._spare = self._spare, x
+        return back.zero_()
+
+    def end(self) -> None:
+        """Wait for what is under way."""
+        self._wait(self._pushing)
+        self._wait(self._fetching)
+        self.labour.seconds = self._clock() - self._began
+        self.labour.fetched_bytes, self.labour.pushed_bytes = self._way.fetched_bytes, self._way.pushed_bytes
+
+    def _stand_still(self, epoch: int) -> None:
+        """Wait until `epoch` has ended for all. The server counts the time."""
+        assert self._await_end is not None
+        if self._note.examples:
+            raise UsageError(
+                f"a worker has finished its pass with {self._note.examples} examples that it has not pushed: where a "
+                "quorum ends epochs, push whenever replica.at_end_of_pass is true."
+            )
+        self._wait(self._pushing)
+        before = self.labour.waiting
+        self._wait(self._await_end(epoch))
+        self._told += self.labour.waiting - before
+        self._rested = True
+        self._listen()
+
+    def close(self) -> None:
+        """Nothing is left to do when all have ended."""
+
+    def _await_go(self) -> None:
+        """Wait for the first worker's word; its death is one, too."""
+        try:
+            self._comm.recv(torch.empty(1), self._workers[0], GO)
+        except PeerLost as lost:
+            if self._workers[0] not in lost.ranks:
+                raise
+
+    def _say_go(self) -> None:
+        for rank in self._workers[1:]:
+            try:
+                self._comm.send(torch.zeros(1), rank, GO)
+            except PeerLost as lost:
+                if rank not in lost.ranks:
+                    raise
+
+    def _begin_fetch(self, into: Tensor) -> None:
+        self._wait(self._fetching)
+        self.labour.fetches += 1
+        self._into = into
+        self._see_landed()
+        self._asked = self._clock()
+        self._fetching = self._way.start_fetch(into, self._taken)
+
+    def _is_timeless(self) -> bool:
+        """Whether computing takes no time in this world, so that nothing could come during it, however fast it is."""
+        return virtual_time(self._comm) is not None and self._clock() == self._asked
+
+    def _see_landed(self) -> None:
+        """Whether the last push has; for in windows it is the pusher who makes the new version, once it sees that."""
+        if self._pushing is not None:
+            self._pushing.done()
+
+    def _take_in(self) -> None:
+        assert self._fetching is not None
+        self._versions, self._fetching = list(self._fetching.versions), None
+        if self._into is self._incoming:
+            self.weights.copy_(self._incoming)
+
+    def _wait(self, request: Request | None) -> None:
+        if request is not None:
+            stood = self._clock()
+            request.wait()
+            self.labour.waiting += self._clock() - stood
+
+    def _listen(self) -> None:
+        if signal_number := self._task.signal():
+            self._way.wish(SIGNALLED + signal_number)
+        if self._adopt is not None and self._way.status.deaths != self._deaths:
+            self._deaths = self._way.status.deaths
+            self._adopt()

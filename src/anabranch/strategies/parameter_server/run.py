@@ -1,0 +1,24 @@
+"""An asynchronous task from its start to its end, wherever its parameters are."""
+
+from collections.abc import Iterator
+
+from anabranch.comm.base import Communicator
+from anabranch.strategies.parameter_server.copied import copied
+from anabranch.strategies.parameter_server.plan import Plan, Work
+from anabranch.strategies.parameter_server.served import served
+from anabranch.strategies.parameter_server.windowed import windowed
+from anabranch.strategies.task import Task
+from anabranch.types import Step
+
+
+def asynchronous(task: Task, comm: Communicator, plan: Plan, work: Work) -> Iterator[Step]:
+    """Run `task` as `plan` says: every worker does its `work`, at its own pace; then all have the same weights.
+
+    Raises:
+        Interrupted: a signal came; a checkpoint was written.
+        PeerLost: a rank died that cannot be done without.
+    """
+    task.at_own_pace()
+    if plan.hosting.copies > 1:
+        return copied(task, comm, plan, work)
+    return (served if plan.hosting.servers else windowed)(task, comm, plan, work)

@@ -1,0 +1,189 @@
+"""How to spread the work: the options of every run, and those that the strategies of the catalogue declare."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field, fields, make_dataclass
+from functools import reduce
+from operator import or_
+from typing import TYPE_CHECKING, Annotated, Any, Literal, get_type_hints
+
+import tyro
+
+from anabranch.errors import UsageError, flag
+from anabranch.models.parallel.plan import Cut
+from anabranch.strategies.catalogue import CATALOGUE
+from anabranch.strategies.parameter_server.partition import Placing
+from anabranch.training.config.declaration import setting
+from anabranch.utils.fields import Option, options_of
+
+World = Literal["auto", "single", "simulated", "mpi", "torch"]
+
+_METAVARS: dict[Any, str] = {int | None: "INT", float | None: "FLOAT", str | None: "STR"}
+_OWN_STRATEGY = "module:Class: a strategy of your own (docs/extending.md)."
+
+
+def strategy_fields() -> list[tuple[str, Any, Any]]:
+    """Name, type and default of every option that strategies declare; those that share a flag have it in common.
+
+    What is left open is None, or False of a switch: then the strategy's own default holds.
+    """
+    declared: dict[str, dict[str, tuple[Option, Any]]] = {}  # by flag and strategy; with its type
+    for name, entry in CATALOGUE.items():
+        if entry.kind is not None:
+            types = get_type_hints(entry.kind)
+            for one in options_of(entry.kind):
+                if one.flag is not None:
+                    declared.setdefault(one.flag, {})[name] = one, types[one.name]
+    return [_field(flag, those) for flag, those in declared.items()]
+
+
+def _field(flag: str, declared: Mapping[str, tuple[Option, Any]]) -> tuple[str, Any, Any]:
+    options = {name: one for name, (one, _) in declared.items()}
+    said, types = flag_help(options), list(dict.fromkeys(kind for _, kind in declared.values()))
+    if types == [bool] and not any(one.default for one in options.values()):
+        return flag, Annotated[bool, tyro.conf.arg(help=said)], field(default=False)
+    kind = reduce(or_, types) | None
+    metavar = next((one.metavar for one in options.values() if one.metavar), _METAVARS.get(kind))
+    return flag, Annotated[kind, tyro.conf.arg(help=said, metavar=metavar)], field(default=None)
+
+
+def flag_help(options: Mapping[str, Option]) -> str:
+    """What `--help` says of one flag, whose declarations are given by the names of their strategies.
+
+    Strategies that mean the same by it share a line: "bmuf, diloco: momentum; 0 for bmuf, 0.9 for diloco unless given."
+    """
+    lines = []
+    for meaning in dict.fromkeys(one.help for one in options.values()):
+        those = {name: one for name, one in options.items() if one.help == meaning}
+        usual: dict[str, list[str]] = {}
+        for name, one in those.items():
+            usual.setdefault(one.usual, []).append(name)
+        defaults = ", ".join(f"{text} for {' and '.join(names)}" for text, names in usual.items())
+        default = next(iter(usual)) if len(usual) == 1 else defaults
+        is_switch = all(one.default is False for one in those.values())
+        lines.append(f"{', '.join(those)}: {meaning}{'' if is_switch else f'; {default} unless given'}.")
+    return "\n".join(lines)
+
+
+def _strategies() -> str:
+    lines = [f"{name}: {entry.summary}." for name, entry in CATALOGUE.items()]
+    return "\n".join([*lines, _OWN_STRATEGY])
+
+
+def plain_strategies() -> str:
+    """Those under which momentum is 0 unless given, as a sentence names them."""
+    *names, last = [name for name, entry in CATALOGUE.items() if entry.plain and entry.ruled]
+    return f"{', '.join(names)} and {last}"
+
+
+@dataclass(frozen=True)
+class _Workers:
+    strategy: Annotated[str, tyro.conf.arg(help=_strategies())] = "averaging"
+    every: int | None = None  # its place in `config.toml`; strategies declare the rest of it
+    workers: Annotated[int, tyro.conf.arg(help="Number of workers.")] = setting(
+        1, least=1, reason="training needs at least one worker"
+    )
+    server: Annotated[
+        str,
+        tyro.conf.arg(
+            help="Where asynchronous strategies keep the parameters.\n"
+            "window: in MPI windows of the workers, on one node.\n"
+            "ranks:S: on S ranks more, which serve them; a worker may die.\n"
+            "auto: window, where a trial shows that it works; else ranks:1."
+        ),
+    ] = setting("auto", "parameter server")
+    shards: Annotated[
+        Placing,
+        tyro.conf.arg(
+            help="How to shard parameters. contiguous: one shard an owner. hashed: shards of 1 MB, dealt out by their "
+            "hashes, as in Project Adam."
+        ),
+    ] = setting("contiguous", "parameter server")
+    reassign: Annotated[
+        bool,
+        tyro.conf.arg(help="Let the others take over the examples of a worker that died; with server ranks."),
+    ] = setting(False, "parameter server")
+    data_servers: Annotated[
+        int,
+        tyro.conf.arg(
+            metavar="N",
+            help="N ranks more, which read and augment pictures for the workers, and send them ahead.\n"
+            "They pay with --world mpi or torch. Workers get the same pictures as without.",
+        ),
+    ] = setting(0, least=0, timing=True)
+    copies: Annotated[
+        int,
+        tyro.conf.arg(
+            help="Copies of every shard, each on another server rank. With 2 or more any rank may die.\n"
+            "Project Adam has 3."
+        ),
+    ] = setting(1, "parameter server")
+    dirichlet_prior: Annotated[
+        Literal["frequencies", "uniform"] | None,
+        tyro.conf.arg(
+            metavar="{frequencies,uniform}",
+            help="Mean of the class shares under --deal dirichlet. Default: the class frequencies.",
+        ),
+    ] = None
+
+
+if TYPE_CHECKING:
+
+    class StrategyOptions:
+        """What strategies declare, which no type checker can know."""
+
+else:
+    StrategyOptions = make_dataclass("StrategyOptions", strategy_fields(), frozen=True)
+
+
+@dataclass(frozen=True)
+class _Processes:
+    world: World = setting("auto", resumable=True)
+    """single: one process. simulated: all workers in this process, in virtual time. mpi: real processes.
+    torch: real processes without MPI, by torch.distributed (Gloo, on CPUs).
+    auto: mpi under mpirun or srun, torch under torchrun, else single for one worker, else simulated."""
+    processes: Annotated[int | None, tyro.conf.arg(metavar="INT")] = setting(None, least=1, resumable=True)
+    """Processes that carry the workers, with one thread each unless --threads says more. Their number changes no result
+    of a strategy in step, and may differ on --resume. By default one a worker, or those that a launcher has started."""
+    survive: bool = setting(False, resumable=True)
+    """When a process dies or freezes, the others take over its workers from the last checkpoint. Needs Open MPI 5."""
+    threads: Annotated[int | None, tyro.conf.arg(metavar="INT")] = setting(
+        None, least=1, reason="a process needs at least one thread", local=True
+    )
+    """Threads of each process; the machine's cores shared out unless given."""
+    split: Annotated[int | Literal["auto"], tyro.conf.arg(metavar="RANKS|auto")] = setting(
+        1, "no parts", least=1, timing=True
+    )
+    """Ranks of each worker, which share out its network: for one that is too large, or too slow, for one process.
+    auto: the cheapest way for --workers processes with --batch-size examples each, by a cluster's prices.
+    It decides --workers, --cut and --microbatches; the examples of an update stay as many."""
+    cut: Cut = setting("units", "no parts", "split", timing=True)
+    """How --split cuts the network. units: within every layer; convolutional and local layers by image area.
+    layers: the lower ones and the upper ones, a pipeline for --microbatches.
+    examples: convolutional layers by examples, fully connected ones by units (Krizhevsky 2014)."""
+    microbatches: int = setting(1, "no parts", "split", least=1, timing=True)
+    """Number of pieces in which a minibatch passes through a pipeline of layers."""
+    recompute: bool = setting(False, "no parts", "split", timing=True)
+    """Spare memory with --microbatches: compute layers again on the way back, and do not keep what they found."""
+
+    @property
+    def span(self) -> int:
+        """Ranks of each worker, once `split` is decided.
+
+        Raises:
+            UsageError: it is not.
+        """
+        if self.split == "auto":
+            raise UsageError(
+                f"{flag('split')} auto is decided by the commands train and simulate alone: give a number of ranks."
+            )
+        return self.split
+
+
+@dataclass(frozen=True)
+class ParallelOptions(_Processes, StrategyOptions, _Workers):  # the last one's fields come first
+    """How to spread the work."""
+
+    def of_strategy(self) -> dict[str, Any]:
+        """What is said to the strategy, by the names of the flags, without what is left open."""
+        declared = fields(StrategyOptions)  # type: ignore[arg-type] # a dataclass, once it is made
+        return {f.name: value for f in declared if (value := getattr(self, f.name)) != f.default}

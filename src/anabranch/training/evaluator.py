@@ -1,0 +1,110 @@
+"""What trained networks are judged by: the test part, and what a program measures there."""
+
+import math
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import nn
+
+from anabranch.data.transfer import moved
+from anabranch.errors import DivergedError
+from anabranch.models import DBN
+from anabranch.objectives import Loss
+from anabranch.objectives.evaluation.batches import evaluation_batches
+from anabranch.objectives.evaluation.judgement import Judgement, judge
+from anabranch.objectives.evaluation.likelihood import likelihood
+from anabranch.objectives.evaluation.measures import CHUNK, mean_loss, measured
+from anabranch.objectives.evaluation.regression import Regression, regress
+from anabranch.objectives.outputs import LOSSES
+from anabranch.training.progress import Display
+from anabranch.training.run import ResolvedRun
+from anabranch.types import Batch
+
+
+@dataclass(frozen=True)
+class Examination:
+    """Of the networks of a run.
+
+    Attributes:
+        run: which.
+        display: told of what cannot be measured.
+    """
+
+    run: ResolvedRun
+    display: Display
+
+    @property
+    def classifies(self) -> bool:
+        """Whether the examples have classes, and the network tells them apart."""
+        return self.run.dataset.classes > 0 and self.run.parts.classifies
+
+    def judgement(self, network: nn.Module) -> Judgement:
+        """All that is to be seen of its errors."""
+        return judge(network, self._batches(network), self.run.config.model.outputs)
+
+    def regression(self, network: nn.Module) -> Regression | None:
+        """Likewise, if it is one."""
+        scaling = self.run.dataset.targets
+        return regress(network, self._batches(network), scaling) if scaling else None
+
+    def after_epoch(self, network: nn.Module, _: object) -> dict[str, float]:
+        """The error of a classifier, and the loss if it is ours and a number; as the record names them."""
+        if self.classifies:
+            judgement = self.judgement(network)
+            found, loss = {"test_error": judgement.error}, judgement.loss
+        else:
+            found, loss = {}, mean_loss(network, LOSSES["linear"], self._batches(network))
+        return found | ({"test_loss": loss} if self.run.parts.loss is None and math.isfinite(loss) else {})
+
+    def likelihood(self, model: nn.Module) -> dict[str, Any]:
+        """For the summary, if it was asked for."""
+        config, dataset = self.run.config, self.run.dataset
+        if not (isinstance(model, DBN) and config.training.likelihood_each):
+            return {}
+        return {"likelihood": likelihood(model, {"training": dataset.train, config.measured_on: dataset.test})}
+
+    def loss(self, network: nn.Module, loss: Loss) -> dict[str, float | None]:
+        """Of a loss that a program gives; None where it cannot take the test examples, for the network is trained."""
+        try:
+            return {"test_loss": mean_loss(network, loss, self._batches(network))}
+        except Exception as error:  # a user's code may raise anything
+            self.display.say(f"no test loss, for on the test part it raised {type(error).__name__}: {error}")
+            return {"test_loss": None}
+
+    def metrics(self, network: nn.Module) -> dict[str, float | None]:
+        """Those of a program; None of one that cannot take the test examples, for the network is trained."""
+        found: dict[str, float | None] = {}
+        for name, metric in self.run.parts.metrics.items():
+            try:
+                found[name] = measured(network, metric, self._batches(network))
+            except Exception as error:  # a user's code may raise anything
+                self.display.say(f"no {name}, for on the test part it raised {type(error).__name__}: {error}")
+                found[name] = None
+        return found
+
+    def check_finite(self, network: nn.Module, loss: float | None) -> None:
+        """Say that the loss on the test part is no number, which may be due to examples there.
+
+        Raises:
+            DivergedError: nor is it one of training examples: weights may be finite whose outputs are not.
+        """
+        if loss is None or math.isfinite(loss):
+            return
+        run, examples = self.run, self.run.dataset.train
+        some = torch.split(torch.arange(min(CHUNK, len(examples))), examples.max_batch or run.training.batch)
+        batches = _beside(network, (examples.take(rows, run.numerics.weights) for rows in some))
+        own = LOSSES[run.config.model.outputs] if run.parts.loss is None else run.parts.loss
+        if not math.isfinite(mean_loss(network, own, batches)):
+            raise DivergedError(f"the loss on the test part is {loss} after training: {DivergedError.remedy}.")
+        self.display.say(f"the loss on the test part is {loss}: look there for extreme values, or for missing targets")
+
+    def _batches(self, network: nn.Module) -> Iterator[Batch]:
+        return _beside(network, evaluation_batches(self.run.dataset.test, self.run.numerics.weights))
+
+
+def _beside(network: nn.Module, batches: Iterable[Batch]) -> Iterator[Batch]:
+    """`batches`, each where `network` is."""
+    device = next(network.parameters()).device
+    return (moved(batch, device) for batch in batches)

@@ -1,0 +1,162 @@
+"""What a finished run leaves to be looked at, for reports that have neither the network nor the data.
+
+`evaluation.json`: how many test examples there are, the shape of their images, the name of the first layer's weights
+and the feature maps of a network that is no DBN, what the classifier made of the examples, and what the data call the
+classes.
+`pictures.safetensors`, where the examples are images, each [images, height, width] bytes, in colour with a last
+dimension of red, green and blue:
+
+    mistakes            the test examples that `evaluation.json` lists, the worst first
+    originals           the first test examples
+    reconstructions.K   the same, up through K layers of the DBN and down again, mean-field
+    samples.K           visible means after GIBBS_STEPS of block Gibbs sampling in layer K, begun at the originals;
+                        of RBMs alone
+    maps.K              not bytes but float32: what comes out of the convolutional layer K for the first test example
+"""
+
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from anabranch.data import Dataset, Examples, Preparation
+from anabranch.models import DBN
+from anabranch.objectives.evaluation.judgement import Judgement
+from anabranch.objectives.evaluation.regression import Regression
+from anabranch.seeding import generator
+from anabranch.training.features import Features, features
+from anabranch.utils.files import write_bytes, write_json
+from anabranch.utils.tensorfile import tensor_bytes
+
+SHOWN = 16
+GIBBS_STEPS = 100
+_MOST_COLUMNS = 30
+_COLOURS = 3  # red, green and blue
+_STREAM = int.from_bytes(b"gallery")
+
+
+def write_gallery(
+    folder: Path,
+    dataset: Dataset,
+    model: nn.Module,
+    judgement: Judgement | Regression | None,
+    dtype: torch.dtype,
+    seed: int,
+    *,
+    sampled: bool = True,
+) -> None:
+    """Write `evaluation.json` and, of images, `pictures.safetensors`.
+
+    Args:
+        folder: of the run.
+        dataset: whose test examples are shown.
+        model: what was trained; of a DBN and of a convolutional network the layers are shown, too.
+        judgement: of the classifier or the regression, if there is one.
+        dtype: of the model's arithmetic.
+        seed: of the sampling.
+        sampled: whether a DBN's layers are sampled from; those that were trained as autoencoders cannot be.
+
+    Raises:
+        StorageError: a file cannot be written.
+    """
+    seen = features(model, dataset.test, dtype)
+    shape = _image_shape(dataset, seen)
+    content: dict[str, Any] = {"image_shape": shape if shape and len(shape) == 2 else None, "gibbs_steps": GIBBS_STEPS}
+    if not isinstance(model, DBN):
+        content |= {"first_layer": _first_layer(model, seen.first)} | seen.as_json()
+    content |= judgement.as_json() if judgement else {"examples": len(dataset.test)}
+    locate(content.get("mistakes", []), dataset.test, dataset.preparation)
+    if dataset.classes:
+        names, outputs = dataset.class_names, len(judgement.counts) if isinstance(judgement, Judgement) else 0
+        content["class_names"] = [*names, *map(str, range(len(names), outputs))]  # some may not occur in the data
+    write_json(folder / "evaluation.json", content)
+    tensors = seen.tensors()
+    if shape is not None:
+        images = _examples(dataset.test, [one["row"] for one in content.get("mistakes", ())], dtype)
+        if isinstance(model, DBN):
+            images |= layer_images(model, images["originals"], seed, sampled=sampled)
+        stored = _as_stored(images, dataset)
+        tensors |= as_bytes(stored or images, shape, (0.0, 1.0) if stored else limits(images["originals"]))
+    if tensors:
+        write_bytes(folder / "pictures.safetensors", tensor_bytes(tensors))
+
+
+def locate(mistakes: list[dict[str, Any]], examples: Examples, preparation: Preparation | None) -> None:
+    """Add to each mistake where it is stored, and the cells of its row if that is one of a narrow table."""
+    narrow = (
+        preparation
+        and preparation.kind == "table"
+        and not preparation.scaling.binary
+        and 0 < len(preparation.columns) <= _MOST_COLUMNS
+    )
+    for one in mistakes:
+        if examples.origin is not None:
+            one[examples.origin.kind] = examples.origin.places[[one["row"]]].tolist()[0]
+        if preparation and narrow:
+            one["cells"] = preparation.cells(examples.take(torch.tensor([one["row"]]), torch.float64).x.flatten())
+
+
+def _image_shape(dataset: Dataset, seen: Features) -> tuple[int, ...] | None:
+    """(height, width) of grey images, (3, height, width) of those in colour; None where the examples are neither.
+
+    Rows of pixels may be images to the network alone.
+    """
+    if dataset.image_shape is not None:
+        return dataset.image_shape
+    known = [shape for shape in (dataset.shape, seen.picture) if shape is not None and len(shape) == 3]
+    return next((shape[1:] if shape[0] == 1 else shape for shape in known if shape[0] in (1, _COLOURS)), None)
+
+
+def _examples(test: Examples, mistakes: list[int], dtype: torch.dtype) -> dict[str, Tensor]:
+    """The first of them, and the worst mistakes."""
+    found = {"originals": test.take(torch.arange(min(SHOWN, len(test))), dtype).x}
+    if mistakes:
+        found["mistakes"] = test.take(torch.tensor(mistakes), dtype).x
+    return found
+
+
+def _as_stored(images: dict[str, Tensor], dataset: Dataset) -> dict[str, Tensor]:
+    """Their brightness before each pixel got a scale of its own; nothing where none has."""
+    if dataset.preparation is None:
+        return {}
+    found = {name: dataset.preparation.scaling.brightness(values) for name, values in images.items()}
+    return {name: values for name, values in found.items() if values is not None}
+
+
+def _first_layer(model: nn.Module, called: nn.Module | None) -> str | None:
+    """The name of the first weights, a matrix or filters: of what was `called` first, or in the order of making."""
+    if called is not None:
+        return next(f"{name}.weight".lstrip(".") for name, module in model.named_modules() if module is called)
+    return next((name for name, p in model.named_parameters() if ".weight" in name and p.ndim > 1), None)
+
+
+@torch.no_grad()
+def layer_images(dbn: DBN, originals: Tensor, seed: int, *, sampled: bool = True) -> dict[str, Tensor]:
+    """Reconstructions of every layer, and samples, by name, from `originals` [n, input] to [n, input] each."""
+    found, below = dict[str, Tensor](), originals
+    for number, rbm in enumerate(dbn.layers, 1):
+        if sampled:
+            chance = generator(_STREAM, seed, number)
+            visible = rbm.sample(len(below), steps=GIBBS_STEPS - 1, generator=chance, start=below)
+            found[f"samples.{number}"] = dbn.down_from(rbm.visible_mean(rbm.sample_hidden(visible, chance)), number - 1)
+        below = rbm(below)
+        found[f"reconstructions.{number}"] = dbn.down_from(below, number)
+    return found
+
+
+def limits(originals: Tensor) -> tuple[float, float]:
+    """The values that are drawn black and white: 0 and 1 of probabilities, else the least and the greatest."""
+    low, high = float(originals.min()), float(originals.max())
+    return (0.0, 1.0) if low >= 0 and high <= 1 else (low, high)
+
+
+def as_bytes(images: dict[str, Tensor], shape: tuple[int, ...], limits: tuple[float, float]) -> dict[str, Tensor]:
+    """[n, values] to bytes [n, height, width], or [n, height, width, 3] of a `shape` (3, height, width).
+
+    What is beyond the limits is cut off.
+    """
+    low, high = limits
+    scaled = {name: (values.double() - low) / max(high - low, 1e-12) for name, values in images.items()}
+    tiles = {name: (255 * x).round_().clamp_(0, 255).to(torch.uint8).view(-1, *shape) for name, x in scaled.items()}
+    return tiles if len(shape) == 2 else {name: x.movedim(1, -1).contiguous() for name, x in tiles.items()}

@@ -1,0 +1,181 @@
+"""What follows a run from epoch to epoch beside its record: Weights & Biases, MLflow, a time limit."""
+
+import importlib
+import importlib.util
+import itertools
+import re
+import sys
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from typing import Any, Protocol
+
+from anabranch.errors import Interrupted, UsageError, flag
+from anabranch.strategies import EpochReport, Throughput
+from anabranch.training.config.schema import TERMS, Config
+from anabranch.training.eventfiles import FIGURES, task_tag
+from anabranch.training.record import epoch_line
+from anabranch.types import Step
+from anabranch.utils.notices import notice
+
+
+class _OfEpochs:
+    """A `Record` of nothing else."""
+
+    def step(self, task: str, step: Step) -> None:
+        pass
+
+    def traffic(self, task: str, traffic: dict[str, Any]) -> None:
+        pass
+
+    def flush(self) -> None:
+        pass
+
+
+class TimeLimit(_OfEpochs):
+    """Ends each task with the last epoch that fits into so many `seconds`, or else with its first."""
+
+    def __init__(self, seconds: float) -> None:
+        self._seconds = seconds
+
+    def epoch(self, report: EpochReport, seconds: float, more: dict[str, Any], ranks: Sequence[Throughput]) -> bool:  # noqa: ARG002
+        """See `Record`."""
+        over = not report.last and seconds * (report.epoch + 2) / (report.epoch + 1) > self._seconds
+        if over:
+            notice(f"the time limit ends {report.task} after epoch {report.epoch + 1}.")
+        return over
+
+
+def check_tracker(name: str) -> None:
+    """Refuse one that is not installed.
+
+    Raises:
+        UsageError: it is not.
+    """
+    if importlib.util.find_spec(name) is None:
+        raise UsageError(f"{flag('track', name)} needs that package: pip install {name}")
+
+
+class Tracker(_OfEpochs):
+    """Logs to the run of wandb or mlflow that the program has opened, or else to a new one."""
+
+    def __init__(self, name: str, config: Config) -> None:
+        self._name = name
+        self._service: _Service | None = None
+        self._failed = False
+        self._outer_error = sys.exception()  # training may have been started from an except block
+        with self._stop_on_error():
+            self._service = _SERVICES[name](importlib.import_module(name))
+            self._log_options(self._service, config)
+
+    def _log_options(self, service: "_Service", config: Config) -> None:
+        options = {option: config[option] for option in TERMS if config[option] is not None}
+        try:
+            service.log_options(_avoid_conflicts(options, service.get_options()))
+        except Exception as error:
+            notice(f"{self._name} did not store the options ({error!r}). Epochs are still logged.")
+
+    def epoch(self, report: EpochReport, seconds: float, more: dict[str, Any], ranks: Sequence[Throughput]) -> None:
+        """See `Record`."""
+        line = epoch_line(report, seconds, more, ranks)
+        figures = line.get("metrics", {}) | {name: line.get(name) for name in (*FIGURES, "seconds")}
+        named = {f"{task_tag(report.task)}/{name}": value for name, value in figures.items() if value is not None}
+        if self._service and not self._failed:
+            with self._stop_on_error():
+                self._service.log_metrics(named, report.epoch + 1)
+
+    def flush(self) -> None:
+        """End the run if it was opened here. Called in a `finally` block, where a training error is visible."""
+        error = sys.exception()
+        service, self._service = self._service, None
+        if service:
+            with self._stop_on_error():
+                service.close(None if error is self._outer_error else error)
+
+    @contextmanager
+    def _stop_on_error(self) -> Iterator[None]:
+        try:
+            yield
+        except Exception as error:  # a server that is down must not end days of training
+            self._failed = True
+            notice(f"{self._name} gets nothing more of this run, for it raised {type(error).__name__}: {error}")
+
+
+def _avoid_conflicts(options: dict[str, Any], existing: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the options that the run lacks. A name that has another value gets the first free prefix."""
+    renamed = {}
+    for name, value in options.items():
+        numbered = (f"anabranch{number}_{name}" for number in itertools.count(2))
+        keys = itertools.chain((name, f"anabranch_{name}"), numbered)
+        key = next(key for key in keys if str(existing.get(key, value)) == str(value))  # MLflow stores strings
+        if key not in existing:
+            renamed[key] = value
+    return renamed
+
+
+class _Service(Protocol):
+    """One run of a tracking library."""
+
+    def get_options(self) -> Mapping[str, Any]: ...
+
+    def log_options(self, options: dict[str, Any]) -> None: ...
+
+    def log_metrics(self, metrics: dict[str, float], epoch: int) -> None: ...
+
+    def close(self, error: BaseException | None) -> None: ...
+
+
+class _Wandb:
+    def __init__(self, wandb: Any) -> None:
+        self._owns_run = wandb.run is None
+        self._run = wandb.init() if self._owns_run else wandb.run
+
+    def get_options(self) -> Mapping[str, Any]:
+        return dict(self._run.config)
+
+    def log_options(self, options: dict[str, Any]) -> None:
+        self._run.config.update(options)
+
+    def log_metrics(self, metrics: dict[str, float], epoch: int) -> None:
+        self._run.log(metrics | {"epoch": epoch})
+
+    def close(self, error: BaseException | None) -> None:
+        if self._owns_run:
+            self._run.finish(exit_code=int(error is not None))
+
+
+class _Mlflow:
+    def __init__(self, mlflow: Any) -> None:
+        self._mlflow = mlflow
+        self._owns_run = mlflow.active_run() is None
+        self._run = mlflow.start_run() if self._owns_run else mlflow.active_run()
+        self._keys: dict[str, str] = {}
+
+    def get_options(self) -> Mapping[str, Any]:
+        run = self._run
+        with suppress(Exception):  # the active run is a snapshot from its start, so it is only the fallback
+            run = self._mlflow.get_run(run.info.run_id)
+        return dict(run.data.params)
+
+    def log_options(self, options: dict[str, Any]) -> None:
+        self._mlflow.log_params(options)
+
+    def log_metrics(self, metrics: dict[str, float], epoch: int) -> None:
+        self._mlflow.log_metrics({self._get_key(name): value for name, value in metrics.items()}, step=epoch)
+
+    def close(self, error: BaseException | None) -> None:
+        if self._owns_run:
+            interrupted = isinstance(error, Interrupted | KeyboardInterrupt)
+            self._mlflow.end_run("FINISHED" if error is None else "KILLED" if interrupted else "FAILED")
+
+    def _get_key(self, name: str) -> str:
+        """Return a distinct key that MLflow accepts: a normalized relative path of at most 250 plain characters."""
+        if name not in self._keys:
+            parts = re.sub(r"[^\w\-. :/]", "_", name)[:240].split("/")
+            key = "/".join(part if part.strip(".") else "_" for part in parts)
+            while key in self._keys.values():
+                key += "_"
+            self._keys[name] = key
+        return self._keys[name]
+
+
+_SERVICES: dict[str, Callable[[Any], _Service]] = {"wandb": _Wandb, "mlflow": _Mlflow}

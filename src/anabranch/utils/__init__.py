@@ -1,0 +1,1 @@
+"""Files, processes, signals, formatting and option fields."""

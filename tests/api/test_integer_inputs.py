@@ -1,0 +1,309 @@
+"""Ids reach a user's module unscaled and in a dtype that it takes. Modules that take floats still get floats."""
+
+import json
+import signal
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pandas as pd
+import pytest
+import torch
+from devices import DEVICES
+from torch import Tensor, nn
+from torch.nn import functional as F
+from torch.utils.data import DataLoader, IterableDataset, TensorDataset
+
+import anabranch
+from anabranch.api import inputs
+from anabranch.errors import DataError, Interrupted, UsageError
+from anabranch.training.model_checks import output_of
+from anabranch.types import Batch
+from anabranch.utils.notices import Notice
+
+Y = np.arange(40) % 2
+IDS = np.random.default_rng(0).integers(0, 50, (40, 4)) + 50 * Y[:, None]
+OPTIONS: dict[str, Any] = {"epochs": 3, "batch_size": 8, "threads": 1, "progress": False}
+
+Encode = Callable[[Tensor, Tensor], Tensor]
+LOOKUPS: dict[str, Encode] = {
+    "embedding": lambda table, x: F.embedding(x, table).mean(1),
+    "bag": lambda table, x: F.embedding_bag(x, table),
+    "one_hot": lambda table, x: F.one_hot(x, 100).float().mean(1) @ table,
+    "indexing": lambda table, x: table[x].mean(1),
+    "long": lambda table, x: table[x.long()].mean(1),
+    "sliced long": lambda table, x: table[(x[:, 1:] % 100).to(torch.int64)].mean(1),
+    "comparison": lambda table, x: (x[..., None] == torch.arange(100)).float().mean(1) @ table,
+}
+
+
+class Lookup(nn.Module):
+    """Encodes its input with a table, and records the batches that it is trained on."""
+
+    def __init__(self, encode: Encode = LOOKUPS["embedding"]) -> None:
+        super().__init__()
+        self.table = nn.Parameter(torch.randn(100, 2, generator=torch.Generator().manual_seed(0)))
+        self.encode, self.batches = encode, list[Tensor]()
+
+    def forward(self, x: Tensor) -> Tensor:
+        if torch.is_grad_enabled():
+            self.batches.append(x)
+        return self.encode(self.table, x)
+
+    def check_inputs(self, x: Any, dtype: torch.dtype = torch.int64) -> None:
+        assert {batch.dtype for batch in self.batches} == {dtype}
+        assert all(row in x.tolist() for row in torch.cat(self.batches).tolist())
+
+
+class Items(torch.utils.data.Dataset[Any]):
+    def __init__(self, x: Any) -> None:
+        self.x = x
+
+    def __len__(self) -> int:
+        return len(self.x)
+
+    def __getitem__(self, index: int) -> Any:
+        return self.x[index], Y[index]
+
+
+class Stream(IterableDataset[Any]):
+    def __init__(self, x: Any) -> None:
+        self.x = x
+
+    def __iter__(self) -> Iterator[Any]:
+        yield from zip(self.x, Y, strict=True)
+
+
+def source(kind: str, x: Any, folder: Path) -> dict[str, Any]:
+    path, table = str(folder / f"ids.{kind}"), pd.DataFrame(x, columns=list("abcd")).assign(label=Y)
+    if kind == "npz":
+        np.savez(path, x=x, y=Y)
+    elif kind in ("npy", "mapped"):
+        np.save(folder / "ids.npy", x)
+        np.save(folder / "ids.labels.npy", Y)
+    elif kind == "pt":
+        torch.save({"x": torch.tensor(x), "y": torch.tensor(Y)}, path)
+    elif kind == "csv":
+        table.to_csv(path, index=False)
+    if kind == "stream":
+        return {"data": Stream(x), "test": (x, Y), "steps_per_epoch": 3}
+    if kind == "mapped":
+        return {"data": (np.load(folder / "ids.npy", mmap_mode="r"), Y)}
+    objects = {
+        "arrays": (x, Y),
+        "tensors": TensorDataset(torch.tensor(x), torch.tensor(Y)),
+        "items": Items(x),
+        "loader": DataLoader(Items(x), 8, shuffle=True),
+        "frame": table,
+    }
+    return {"data": objects.get(kind, path)}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("dtype", [np.uint8, np.int8, np.int16, np.uint16, np.int32, np.int64])
+@pytest.mark.parametrize("lookup", LOOKUPS)
+def test_ids_of_every_dtype_arrive_as_int64(lookup: str, dtype: Any) -> None:
+    module = Lookup(LOOKUPS[lookup])
+    anabranch.fit(module, (IDS.astype(dtype), Y), **OPTIONS)
+    module.check_inputs(IDS)
+
+
+@pytest.mark.parametrize("x", [IDS.astype(np.uint8), IDS + 100 * (2**55 + 1)], ids=["bytes", "hashes"])
+@pytest.mark.parametrize(
+    "kind", ["arrays", "tensors", "items", "loader", "stream", "mapped", "frame", "npz", "npy", "pt", "csv"]
+)
+def test_ids_of_every_source_are_exact(kind: str, x: Any, tmp_path: Path) -> None:
+    module = Lookup(lambda table, x: table[x.long() % 100].mean(1))
+    trained = anabranch.fit(module, **source(kind, x, tmp_path), **OPTIONS)
+    module.check_inputs(x)
+    assert trained.predict(x).tolist() == module(torch.tensor(IDS)).argmax(1).tolist()
+
+
+@pytest.mark.parametrize("device", DEVICES)
+@pytest.mark.parametrize("more", [{}, {"workers": 2, "keep": "best", "test_each_epoch": True}])
+def test_an_embedding_learns_with_the_default_rate(device: str, more: dict[str, Any]) -> None:
+    torch.manual_seed(0)
+    module = nn.Sequential(nn.Embedding(100, 8), nn.Flatten(), nn.Linear(32, 2))
+    data = ((90 + IDS // 25).astype(np.uint8), Y)
+    assert anabranch.fit(module, data, device=device, **OPTIONS | more | {"epochs": 10}).test_error == 0
+
+
+def test_ids_train_on_a_simulated_cluster() -> None:
+    module = Lookup()
+    anabranch.fit(module, (IDS, Y), workers=2, cluster="ethernet-1g", **OPTIONS)
+    module.check_inputs(IDS)
+
+
+def test_a_task_passes_ids() -> None:
+    module = Lookup()
+
+    def program(comm: anabranch.Communicator) -> None:
+        task = anabranch.task(module, (IDS.astype(np.uint8), Y), comm, epochs=1, batch_size=8)
+        list(anabranch.Averaging(anabranch.Rule("sgd", 0.1)).run(task, comm))
+
+    anabranch.simulated(1).run(program)
+    module.check_inputs(IDS)
+
+
+def test_a_pipeline_with_an_embedding_equals_the_whole_network() -> None:
+    def train(**more: Any) -> dict[str, Tensor]:
+        torch.manual_seed(0)
+        module = nn.Sequential(nn.Embedding(100, 4), nn.Flatten(), nn.Linear(16, 8), nn.ReLU(), nn.Linear(8, 2))
+        return anabranch.fit(module, (IDS, Y), **OPTIONS, **more).model.state_dict()
+
+    torch.testing.assert_close(train(split=2, cut="layers"), train())
+
+
+def mixed(table: Tensor, x: Tensor) -> Tensor:
+    return table[x[:, 0].long() % 100] + x[:, 1:].mean(1, keepdim=True)
+
+
+@pytest.mark.parametrize(
+    ("encode", "dtype"), [(LOOKUPS["long"], np.int64), (LOOKUPS["long"], float), (mixed, np.uint8)]
+)
+def test_ids_do_not_change_the_default_rate(encode: Encode, dtype: Any) -> None:
+    rates = [
+        anabranch.fit(Lookup(encode), (x.astype(dtype), Y), **OPTIONS).epochs[0].learning_rate for x in (IDS, IDS * 0)
+    ]
+    assert rates[0] == rates[1]
+
+
+def test_ids_beside_magnitudes_arrive_as_unscaled_floats() -> None:
+    module = Lookup(mixed)
+    anabranch.fit(module, (IDS.astype(np.uint8), Y), **OPTIONS)
+    module.check_inputs(IDS, torch.float32)
+
+
+def test_ids_that_float32_would_round_are_rejected() -> None:
+    with pytest.raises(UsageError, match=r"float32 cannot represent ids as large as 16,777,3"):
+        anabranch.fit(Lookup(mixed), (IDS + np.array([2**24, 0, 0, 0]), Y), **OPTIONS)
+    anabranch.fit(Lookup(mixed), (IDS + np.array([0, 2**24, 0, 0]), Y), **OPTIONS)
+
+
+@pytest.mark.parametrize(
+    "encode",
+    [
+        lambda table, x: x @ table[:4],
+        lambda table, x: x.float() @ table[:4],
+        lambda table, x: table[(99 * x).long()].mean(1),
+        lambda table, x: table[:2][x.round().long()].mean(1),
+        lambda table, x: table[x.argmax(1)],
+        lambda table, x: x @ F.embedding(torch.arange(4), table),
+    ],
+    ids=["linear", "float", "quantized", "rounded", "argmax", "positions"],
+)
+def test_pixels_are_still_scaled(encode: Encode) -> None:
+    module = Lookup(encode)
+    anabranch.fit(module, (IDS.astype(np.uint8), Y), **OPTIONS)
+    module.check_inputs(torch.tensor(IDS) * torch.tensor(1 / 255), torch.float32)
+
+
+def test_a_module_that_scales_pixels_again_gets_a_warning() -> None:
+    module, data = Lookup(lambda table, x: x.float() / 255 @ table[:4]), (IDS.astype(np.uint8), Y)
+    with pytest.warns(Notice, match="divides its input by 255, but bytes are already scaled"):
+        anabranch.fit(module, data, **OPTIONS)
+
+
+def test_a_trial_pass_leaves_reassigned_buffers_and_extra_state_unchanged() -> None:
+    class Stateful(nn.Linear):
+        calls = 0
+
+        def forward(self, x: Tensor) -> Tensor:
+            self.calls, self.last = self.calls + 1, x
+            return x
+
+        def get_extra_state(self) -> int:
+            return self.calls
+
+        def set_extra_state(self, state: int) -> None:
+            self.calls = state
+
+    module, x = Stateful(1, 1), torch.ones(2)
+    module.register_buffer("last", last := torch.zeros(2))
+    output_of(module, Batch(x))
+    assert (module.calls, module.last is last, last.tolist(), x.tolist()) == (0, True, [0, 0], [1, 1])
+
+
+def test_a_module_that_needs_bytes_gets_bytes() -> None:
+    def encode(table: Tensor, x: Tensor) -> Tensor:
+        assert x.dtype == torch.uint8
+        return x / 255 @ table[:4]
+
+    module = Lookup(encode)
+    anabranch.fit(module, (IDS.astype(np.uint8), Y), **OPTIONS)
+    module.check_inputs(IDS, torch.uint8)
+
+
+def test_narrow_ids_among_several_inputs_are_widened() -> None:
+    module = Lookup()
+    anabranch.fit(module, ({"x": IDS.astype(np.int16)}, Y), **OPTIONS)
+    module.check_inputs(IDS)
+
+
+@pytest.mark.parametrize("lazy", [False, True])
+def test_one_id_per_example_keeps_its_shape(lazy: bool) -> None:
+    module, x = Lookup(lambda table, x: F.embedding(x, table)), IDS[:, 0]
+    trained = anabranch.fit(module, Items(x) if lazy else (x, Y), test=(x, Y), **OPTIONS)
+    module.check_inputs(x)
+    assert trained.predict(x).tolist() == module.table[x].argmax(1).tolist()
+
+
+def test_matrices_of_ids_in_a_file_keep_their_shape(tmp_path: Path) -> None:
+    module, x = Lookup(lambda table, x: table[x[:, :, 0]].mean(1)), IDS.reshape(40, 2, 2)
+    np.savez(tmp_path / "ids.npz", x=x, y=Y)
+    anabranch.fit(module, str(tmp_path / "ids.npz"), **OPTIONS)
+    module.check_inputs(x)
+
+
+@pytest.mark.parametrize("option", [{"scale": "minmax"}, {"scale": "standard"}, {"augment": "flip"}])
+def test_options_that_would_change_ids_are_rejected(option: dict[str, Any]) -> None:
+    with pytest.raises(UsageError, match=f"takes ids, which {next(iter(option))}"):
+        anabranch.fit(Lookup(), (IDS, Y), **OPTIONS, **option)
+
+
+def test_a_loaded_dataset_must_be_unscaled(tmp_path: Path) -> None:
+    path, module = source("npz", IDS, tmp_path)["data"], Lookup()
+    anabranch.fit(module, anabranch.load(path, scale="none"), **OPTIONS)
+    module.check_inputs(IDS)
+    with pytest.raises(UsageError, match="has scaled them"):
+        anabranch.fit(Lookup(LOOKUPS["long"]), anabranch.load(path), **OPTIONS)
+
+
+def test_an_id_out_of_range_is_reported_as_such() -> None:
+    with pytest.raises(UsageError, match="index out of range"):
+        anabranch.fit(Lookup(), (IDS + 100, Y), **OPTIONS)
+
+
+def test_predict_rejects_fractional_ids() -> None:
+    trained = anabranch.fit(Lookup(), (IDS, Y), **OPTIONS)
+    assert trained.predict(IDS.astype(float)).tolist() == trained.predict(IDS).tolist()
+    with pytest.raises(DataError, match=r"takes int64 inputs, but the data contain the value 0\.5"):
+        trained.predict(np.full((1, 4), 0.5))
+
+
+def train_one_epoch(module: nn.Module, data: Any, out: Path) -> None:
+    def stop(epoch: anabranch.Epoch) -> None:
+        if epoch.number == 1:
+            signal.raise_signal(signal.SIGINT)
+
+    with pytest.raises(Interrupted):
+        anabranch.fit(module, data, out=out, on_epoch=stop, **OPTIONS)
+
+
+def test_a_run_on_ids_resumes_exactly(tmp_path: Path) -> None:
+    data, whole, resumed = (IDS.astype(np.uint8), Y), Lookup(), Lookup()
+    anabranch.fit(whole, data, **OPTIONS)
+    train_one_epoch(Lookup(), data, tmp_path)
+    anabranch.fit(resumed, data, out=tmp_path, resume=True, **OPTIONS)
+    assert torch.equal(resumed.table, whole.table)
+    assert json.loads((tmp_path / "data.json").read_text())["format"] == 4
+
+
+def test_a_run_that_began_with_scaled_ids_keeps_them(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    data, module = (IDS.astype(np.uint8), Y), Lookup(LOOKUPS["long"])
+    with monkeypatch.context() as patch:
+        patch.setattr(inputs, "id_finder", lambda *_: None)
+        train_one_epoch(Lookup(LOOKUPS["long"]), data, tmp_path)
+    anabranch.fit(module, data, out=tmp_path, resume=True, **OPTIONS)
+    module.check_inputs(torch.tensor(IDS) * torch.tensor(1 / 255), torch.float32)

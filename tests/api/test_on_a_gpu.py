@@ -1,0 +1,74 @@
+"""`fit(device=…)`: the module is there while it trains, and then where it was."""
+
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+from devices import DEVICES, GPU
+from torch import nn
+from torch.nn import functional as F
+
+import anabranch
+from anabranch.errors import AnabranchError, UsageError
+from anabranch.training.trainer import Trainer
+
+OPTIONS: dict[str, Any] = {"epochs": 3, "batch_size": 10, "threads": 1, "progress": False}
+
+
+def examples() -> tuple[np.ndarray, np.ndarray]:
+    x = np.random.default_rng(0).normal(size=(300, 6)).astype(np.float32)
+    return x, (x[:, 0] > 0).astype(int)
+
+
+def network() -> nn.Sequential:
+    torch.manual_seed(0)
+    return nn.Sequential(nn.Linear(6, 8), nn.BatchNorm1d(8), nn.ReLU(), nn.Dropout(0.1), nn.Linear(8, 2))
+
+
+@pytest.mark.parametrize("device", DEVICES)
+@pytest.mark.parametrize("home", DEVICES)
+@pytest.mark.parametrize("workers", [1, 3])
+def test_a_module_comes_back_with_what_it_has_learnt(home: str, device: str, workers: int) -> None:
+    if (home, device) == ("cuda", "cpu"):
+        pytest.skip("that is refused")
+    module, places = network().to(home), set[str]()
+    weight = module[0].weight
+    memory = weight.data_ptr()
+
+    def on_epoch(_epoch: anabranch.Epoch) -> None:
+        places.add(weight.device.type)
+
+    def accuracy(outputs: torch.Tensor, targets: torch.Tensor) -> float:
+        return float((outputs.numpy().argmax(1) == targets.numpy()).mean())  # as scikit-learn's metrics want them
+
+    options = OPTIONS | {"workers": workers, "on_epoch": on_epoch, "metrics": {"accuracy": accuracy}}
+    found = anabranch.fit(module, examples(), device=device, learning_rate=0.1, **options)
+    assert places == {device}
+    assert {x.device.type for x in module.state_dict().values()} == {home}
+    assert (module[0].weight is weight, weight.data_ptr()) == (True, memory)
+    assert found.test_error is not None
+    assert found.test_error < 0.2
+    assert found.metrics["accuracy"] == pytest.approx(1 - found.test_error)
+
+
+@pytest.mark.parametrize("device", [GPU])
+def test_a_module_on_a_gpu_is_not_moved_unasked(device: str) -> None:
+    with pytest.raises(UsageError, match=r"on cuda:0, but training here is on the CPU: .*model.cpu\(\), or use device"):
+        anabranch.fit(network().to(device), examples(), **OPTIONS)
+
+
+def test_a_module_of_ones_own_has_no_time_on_a_cluster_but_the_cpus(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("anabranch.utils.gpus.count", lambda: 1)
+    monkeypatch.setattr(torch.cuda, "set_device", lambda _: None)
+    with pytest.raises(UsageError, match="timed on the CPU: leave device out, or cluster"):
+        anabranch.fit(network(), examples(), device="cuda", cluster="laptop", workers=2, **OPTIONS)
+
+
+def test_a_full_memory_is_a_sentence(monkeypatch: pytest.MonkeyPatch) -> None:
+    def full(*_: object) -> None:
+        raise torch.OutOfMemoryError("CUDA out of memory. Tried to allocate 3 GiB")
+
+    monkeypatch.setattr(Trainer, "_run", full)
+    with pytest.raises(AnabranchError, match="is full: use a smaller --batch-size, or fewer workers on it"):
+        anabranch.fit(network(), examples(), loss=F.cross_entropy, **OPTIONS)

@@ -1,0 +1,47 @@
+"""The options that nobody gives suit small tables, too."""
+
+from collections.abc import Callable
+from typing import Any
+
+import numpy as np
+import pytest
+from sklearn.datasets import load_iris, load_wine
+from sklearn.model_selection import train_test_split
+from sklearn.preprocessing import MinMaxScaler
+
+import anabranch
+from anabranch.utils.notices import Notice
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("load", [load_wine, load_iris])
+@pytest.mark.parametrize("model", ["dbn", "mlp"])
+def test_the_default_options_learn_a_small_table(model: str, load: Callable[..., Any]) -> None:
+    """One class for everything would have two thirds wrong."""
+    x, y = load(return_X_y=True)
+    errors = []
+    for seed in range(4):
+        x_train, x_test, y_train, y_test = train_test_split(x, y, test_size=0.2, stratify=y, random_state=seed)
+        scaler = MinMaxScaler().fit(x_train)
+        trained = anabranch.fit(
+            model,
+            (scaler.transform(x_train), y_train),
+            test=(scaler.transform(x_test), y_test),
+            seed=seed,
+            threads=1,
+            progress=False,
+        )
+        assert trained.test_error is not None
+        errors.append(trained.test_error)
+    assert np.mean(errors) < 0.1
+
+
+def test_the_default_layers_of_an_estimator_are_for_pictures() -> None:
+    x, y = load_wine(return_X_y=True)
+    x = MinMaxScaler().fit_transform(x)
+    with pytest.warns(Notice, match=r"hidden_layer_sizes=\(500, 500, 2000\) is for pictures: this table gets \(100,\)"):
+        dbn = anabranch.DBNClassifier(random_state=0).fit(x, y)
+    assert [rbm.components_.shape for rbm in dbn.rbms_] == [(100, 13)]
+    assert dbn.score(x, y) > 0.9
+    taken_at_its_word = anabranch.DBNClassifier([500, 500, 2000], pretrain_iter=1, max_iter=1).fit(x, y)
+    assert len(taken_at_its_word.rbms_) == 3

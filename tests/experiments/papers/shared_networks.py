@@ -1,0 +1,52 @@
+"""What papers' cells of `anabranch split` are, and outcomes for them without running any."""
+
+from math import prod
+
+import torch
+import tyro
+
+from anabranch.cli.split import SplitArguments
+from anabranch.experiments.cell import Cell, Outcome
+from anabranch.models.parallel.plan import plan
+from anabranch.objectives.numerics import Numerics
+from anabranch.simulation.cluster import load_cluster
+from anabranch.simulation.replica import most_parameters
+from anabranch.simulation.sweep import parse_counts
+from anabranch.training.build import build_network
+from anabranch.training.config.schema import ModelOptions
+
+
+def options_of(cell: Cell) -> SplitArguments:
+    """As the command understands them."""
+    command, *words = cell.arguments
+    assert command == "split"
+    return tyro.cli(SplitArguments, args=words)
+
+
+def outcome_of(cell: Cell) -> Outcome:
+    """On n ranks a step takes 100 / n s, but half as long again on more than 8."""
+    rows = []
+    for ranks in parse_counts(options_of(cell).ranks):
+        seconds = 100 / ranks * (1.5 if ranks > 8 else 1)
+        rows.append({"ranks": ranks, "seconds": seconds, "speed_up": 100 / seconds})
+    return Outcome(1.0, rows=rows)
+
+
+def weights_of(cell: Cell) -> tuple[int, list[float]]:
+    """Of the network, and the share of the rank that has the most, for each number of ranks.
+
+    Raises:
+        AssertionError: the cluster has no room for them.
+        UsageError: the network cannot be shared out so.
+    """
+    options = options_of(cell)
+    nodes, counts = load_cluster(options.cluster).nodes, parse_counts(options.ranks)
+    assert options.tasks_per_node is not None
+    assert options.tasks_per_node <= nodes.cores
+    assert max(counts) <= nodes.count * options.tasks_per_node
+    model = ModelOptions(model=options.model)
+    with torch.device("meta"):
+        network = build_network(model, 0, Numerics("float32"))
+    whole = sum(parameter.numel() for parameter in network.parameters())
+    width = model.description.sizes[0] if model.description.sizes else prod(model.description.network.shape or ())
+    return whole, [most_parameters(plan(network, (width,), ranks)) / whole for ranks in counts]

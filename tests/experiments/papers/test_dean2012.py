@@ -1,0 +1,114 @@
+"""The cells of Dean et al. 2012, their warm start, and what is made of their outcomes."""
+
+from collections.abc import Iterator
+
+import pytest
+import shared_networks
+import torch
+
+from anabranch.cli.options import SimulateArguments, parse
+from anabranch.cli.simulate import take_counts
+from anabranch.experiments.cell import Cell, Outcome
+from anabranch.experiments.paper import Scope
+from anabranch.experiments.papers.dean2012 import warm_start
+from anabranch.experiments.papers.dean2012.experiment import ORDER, Dean2012
+from anabranch.experiments.papers.dean2012.model_parallelism import SHARED
+from anabranch.experiments.papers.dean2012.runs import ADAGRAD, METHODS, SANDBLASTER, TARGET, run
+from anabranch.simulation.cluster import load_cluster
+
+NEVER = "sandblaster-l-bfgs-16"
+
+
+@pytest.fixture
+def on_digits(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """The warm start of a smaller network, on data that are always there."""
+    monkeypatch.setattr(warm_start, "DATA", "digits")
+    monkeypatch.setattr(warm_start, "SIZES", (64, 20, 10))
+    monkeypatch.setattr(warm_start, "EPOCHS", 20)
+    warm_start._trained.cache_clear()
+    yield
+    warm_start._trained.cache_clear()
+
+
+@pytest.mark.usefixtures("on_digits")
+def test_all_begin_with_the_same_trained_weights() -> None:
+    one, other = warm_start.network(), warm_start.network()
+    warm_start._trained.cache_clear()
+    elsewhere = warm_start.network()  # as another process makes it
+    weights = [torch.cat([p.flatten() for p in network.parameters()]) for network in (one, other, elsewhere)]
+    assert torch.equal(weights[0], weights[1])
+    assert torch.equal(weights[0], weights[2])
+    with torch.no_grad():
+        next(one.parameters()).zero_()
+    assert next(other.parameters()).any()
+
+
+@pytest.mark.parametrize("quick", [False, True])
+def test_cells_are_commands_of_ours(quick: bool) -> None:
+    cells = Dean2012().cells(Scope(quick=quick))
+    assert len({cell.name for cell in cells}) == len(cells)
+    assert {run(method, machines).name for _, method, machines in ORDER} <= {cell.name for cell in cells}
+    shared = {one.cell for one in SHARED}
+    assert shared < set(cells)
+    for cell in set(cells) - shared:
+        command, *rest = cell.arguments
+        assert command == "simulate"
+        (machines,), rest = take_counts(rest)
+        found = parse(rest, "anabranch", "", SimulateArguments)
+        servers = int((found.parallel.server.partition(":")[2]) or 0)
+        assert machines + servers <= load_cluster(found.cluster).nodes.count
+        assert (found.tasks_per_node, found.target_error) == (1, TARGET)
+        assert found.model.model == "anabranch.experiments.papers.dean2012.warm_start:network"
+        assert not found.parallel.warm_start  # of its own
+        plain = found.training.optimizer == "sgd" and found.parallel.strategy != "sandblaster"
+        assert found.training.momentum == (0 if plain else None)
+
+
+def test_the_quick_form_is_part_of_the_full_one() -> None:
+    assert set(Dean2012().cells(Scope(quick=True))) < set(Dean2012().cells(Scope()))
+
+
+def test_machines_differ_in_speed() -> None:
+    laws = [law for law in load_cluster("mixed-speeds").stragglers if law.nodes]
+    slower = {node: law.factor for law in laws for node in law.nodes}
+    assert len(slower) == sum(len(law.nodes) for law in laws) == 66
+    assert [slower.get(node, 1.0) for node in range(8)] == [1, 1.5, 1, 2, 1, 1.5, 1, 2]
+
+
+def outcome_of(cell: Cell) -> Outcome:
+    """Of n machines an epoch takes 100 / n s; the second one reaches the target, but that of `NEVER`."""
+    if cell.arguments[0] == "split":
+        return shared_networks.outcome_of(cell)
+    (machines,), _ = take_counts(cell.arguments[1:])
+    errors = [0.2, 0.1, 0.05] if cell.name == NEVER else [0.1, TARGET, 0.02]
+    lines = [{"virtual_clock": 100 * n / machines, "test_error": error} for n, error in enumerate(errors, 1)]
+    row = {"workers": machines, "seconds_to_target": None if cell.name == NEVER else 200 / machines}
+    return Outcome(1.0, rows=[row], epochs={str(machines): lines})
+
+
+def test_the_order_by_hand() -> None:
+    paper = Dean2012()
+    outcomes = {cell.name: outcome_of(cell) for cell in paper.cells(Scope())}
+    order, times, shared = paper.findings(outcomes, Scope()).tables
+    assert [entry.paper for entry in order.entries] == [1, 2, 3, 4, 5]
+    # 16, 64, 4, 4 and 1 machines; what takes equally long shares a place.
+    assert [entry.ours for entry in order.entries] == [(2,), (1,), (3,), (3,), (5,)]
+    assert order.entries[0].note == "simulated, 12.5 s"
+    assert [entry.series for entry in times.entries] == [one.name for one in METHODS for _ in one.machines]
+    never = next(entry for entry in times.entries if not entry.ours)
+    assert (never.series, never.label) == (SANDBLASTER.name, "16 machines")
+    assert never.note == "simulated, 5.0 % after epoch 3"
+    known = {(entry.series.split(",")[0], entry.label): entry.paper for entry in shared.entries if entry.paper}
+    assert known == {("speech", "8 machines"): 2.2, ("pictures", "81 machines"): 12}
+
+
+def test_pictures() -> None:
+    paper, scope = Dean2012(), Scope(quick=True)
+    outcomes = {cell.name: outcome_of(cell) for cell in paper.cells(scope)}
+    curves, machines, shared = (picture.panels[0].lines for picture in paper.findings(outcomes, scope).pictures)
+    assert [line.name for line in shared if not line.paper] == [one.name for one in SHARED]
+    assert [line.name for line in curves][::4] == ["SGD, 1 machine", "Downpour, Adagrad, 16 machines"]
+    assert (curves[0].x, curves[0].y) == ((100, 200, 300), (10, 4, 2))
+    reached = {line.name: line.x for line in machines}
+    assert reached[ADAGRAD.name] == ADAGRAD.quick_machines
+    assert reached[SANDBLASTER.name] == tuple(n for n in SANDBLASTER.quick_machines if n != 16)

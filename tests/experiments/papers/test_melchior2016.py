@@ -1,0 +1,38 @@
+"""The cells of Melchior et al. 2016, and what is made of their outcomes."""
+
+import pytest
+
+from anabranch.cli.options import Arguments, parse
+from anabranch.experiments.cell import Outcome
+from anabranch.experiments.findings import Known, answer
+from anabranch.experiments.paper import Scope
+from anabranch.experiments.papers.melchior2016 import PYDEEP, Melchior2016
+from anabranch.experiments.report.claims import REPRODUCED, judged
+
+PAPER = Melchior2016()
+
+
+def test_the_cells_are_what_their_names_say() -> None:
+    assert len({cell.name for cell in PAPER.cells(Scope())}) == 20
+    for cell in PAPER.cells(Scope(quick=True)):
+        options = parse(cell.arguments[1:], "anabranch", "", Arguments)
+        assert options.training.centred == ("centred" in cell.name)
+        assert options.data.binarise == ("inverted" if "inverted" in cell.name else "threshold")
+
+
+@pytest.mark.parametrize(("off", "holds"), [(1.9, [True, True]), (-2.5, [False, True]), (3.1, [False, False])])
+def test_table_curves_and_claims(off: float, holds: list[bool]) -> None:
+    outcomes = {}
+    for cell, theirs in zip(PAPER.cells(Scope()), [*PYDEEP.values()] * 5, strict=True):
+        end = {"log_likelihood": theirs + off + int(cell.name[-1]) - 2}
+        outcomes[cell.name] = Outcome(1.0, {"likelihood": end}, epochs={"1": [{"epoch": 0}, {"epoch": 1, **end}]})
+    found = PAPER.findings(outcomes, Scope())
+    claims = judged({"paper": PAPER.title, "tables": [found.tables[0].as_data()]})
+    assert [claim.outcome == REPRODUCED for claim in claims] == holds * 2
+    assert f"from the reference by up to {abs(off):.2f} nats" in answer(found)[0]
+    line = found.pictures[0].panels[1].lines[1]
+    assert (*line.x, *line.y) == pytest.approx((2, -183.36 + off))
+
+
+def test_nothing_is_found_without_runs() -> None:
+    assert not PAPER.findings(Known(), Scope()).tables

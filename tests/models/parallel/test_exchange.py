@@ -1,0 +1,47 @@
+"""What a distributed array brings, and that its way back is the exact adjoint."""
+
+import pytest
+import torch
+
+from anabranch.comm.base import Communicator
+from anabranch.comm.simulated import SimulatedWorld
+from anabranch.models.parallel.exchange import Exchange
+from anabranch.models.parallel.layout import EXAMPLES, ROWS, UNITS, Layout, evenly, given_to, within
+
+SHAPE, EXAMPLE_COUNT = (4, 9, 5), 7
+HELD = {
+    "rows": Layout(SHAPE, ROWS, ((0, 3), (3, 6), (6, 9))),
+    "channels": Layout(SHAPE, UNITS, evenly(4, 3)),
+    "examples": Layout(SHAPE, EXAMPLES, ((0, 1), (1, 2), (2, 3))),
+    "one has all": Layout(SHAPE, UNITS, given_to(4, [False, True, False])),
+}
+WANTED = {
+    "rows and their edges": Layout(SHAPE, ROWS, ((0, 4), (2, 7), (5, 9))),
+    "everything": Layout(SHAPE, UNITS, given_to(4, [True] * 3)),
+    "another has all": Layout(SHAPE, UNITS, given_to(4, [True, False, False])),
+    **HELD,
+}
+WHOLE = tuple((0, length) for length in (EXAMPLE_COUNT, *SHAPE))
+
+
+@pytest.mark.parametrize("wanted", WANTED)
+@pytest.mark.parametrize("held", HELD)
+def test_windows_and_their_adjoint(held: str, wanted: str) -> None:
+    """⟨F x, y⟩ = ⟨x, F* y⟩, with whole numbers, so that nothing is rounded."""
+    chance = torch.Generator().manual_seed(0)
+    whole = torch.randint(-9, 9, (EXAMPLE_COUNT, *SHAPE), generator=chance).double()
+
+    def program(comm: Communicator) -> tuple[float, float]:
+        exchange = Exchange(comm, HELD[held], WANTED[wanted])
+        mine = within(HELD[held].boxes(EXAMPLE_COUNT)[comm.rank], WHOLE)
+        window = within(WANTED[wanted].boxes(EXAMPLE_COUNT)[comm.rank], WHOLE)
+        x = whole[mine]
+        found = exchange.window(x, EXAMPLE_COUNT)
+        assert torch.equal(found, whole[window])
+        y = torch.randint(-9, 9, found.shape, generator=torch.Generator().manual_seed(comm.rank)).double()
+        back = exchange.adjoint(y, EXAMPLE_COUNT)
+        exchange.settle()
+        return float((found * y).sum()), float((x * back).sum())
+
+    sums = SimulatedWorld(3).run(program)
+    assert sum(ahead for ahead, _ in sums) == sum(back for _, back in sums)

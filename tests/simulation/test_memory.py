@@ -1,0 +1,34 @@
+"""Sizes of memory, as people write them, and what training keeps."""
+
+from pathlib import Path
+
+import pytest
+
+from anabranch.cli.sharing import machine_memory
+from anabranch.errors import UsageError
+from anabranch.simulation.outline import copies, parse_memory
+from anabranch.utils.formatting import memory_text
+
+
+def test_sizes() -> None:
+    assert parse_memory("8GB") == parse_memory("8 gb") == 8e9
+    assert parse_memory("1.5GiB") == 1.5 * 2**30
+    assert [memory_text(size) for size in (8e9, 1.25e12, 3e6)] == ["8 GB", "1.25 TB", "3 MB"]
+
+
+@pytest.mark.parametrize("text", ["8", "GB", "-1GB", "0GB", "eight GB"])
+def test_what_is_no_size_is_refused(text: str) -> None:
+    with pytest.raises(UsageError, match="write a number and its unit, as in 8GB"):
+        parse_memory(text)
+
+
+def test_what_is_kept_of_a_weight() -> None:
+    assert (copies("sgd", 0.0), copies("sgd", 0.9), copies("sgd"), copies("adam")) == (2, 3, 3, 4)
+
+
+def test_a_container_may_have_less_than_the_machine(tmp_path: Path) -> None:
+    whole = machine_memory(tmp_path)
+    (tmp_path / "memory.max").write_text("max\n")
+    assert machine_memory(tmp_path) == whole > 1e8
+    (tmp_path / "memory.max").write_text("1000000\n")
+    assert machine_memory(tmp_path) == 1_000_000

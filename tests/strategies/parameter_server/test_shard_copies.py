@@ -1,0 +1,132 @@
+"""Who holds which shard, by hand; and what a copy and a snapshot know."""
+
+import pytest
+import torch
+from torch import Tensor
+
+from anabranch.comm import SimulatedWorld
+from anabranch.comm.failures import RankDied
+from anabranch.comm.simulated import SimulatedCommunicator
+from anabranch.errors import PeerLost
+from anabranch.optim import Rule
+from anabranch.strategies.parameter_server.messages import Tag
+from anabranch.strategies.parameter_server.outbox import Outbox
+from anabranch.strategies.parameter_server.partition import Piece, contiguous, hashed
+from anabranch.strategies.parameter_server.replicated.holders import AllCopiesLost, Holders, holders, order
+from anabranch.strategies.parameter_server.replicated.messages import Between, Order, Parcel
+from anabranch.strategies.parameter_server.replicated.replication import Backups, Replication
+from anabranch.strategies.parameter_server.replicated.shard import ShardCopy, Snapshot
+from anabranch.strategies.parameter_server.update import Add, Descend
+
+
+@pytest.mark.parametrize(
+    ("slot", "expected"), [(0, (1, 2, 3, 0)), (1, (1, 3, 0, 2)), (2, (1, 0, 2, 3)), (3, (1, 2, 3, 0))]
+)
+def test_the_order_begins_with_the_owner_and_turns_with_its_shards(slot: int, expected: tuple[int, ...]) -> None:
+    assert order(Piece(0, 5, 1, 0, slot), 4) == expected
+
+
+@pytest.mark.parametrize(
+    ("copies", "dead", "expected"),
+    [
+        (1, [], (1,)),
+        (2, [], (1, 2)),
+        (2, [1], (2, 3)),
+        (2, [2], (1, 3)),
+        (3, [1, 3], (2, 0)),
+        (4, [0], (1, 2, 3)),
+        (2, [0, 1, 2], (3,)),
+    ],
+)
+def test_the_first_living_servers_hold_a_shard(copies: int, dead: list[int], expected: tuple[int, ...]) -> None:
+    assert holders(Piece(0, 5, 1, 0, 0), 4, copies, dead) == expected
+
+
+def test_a_death_is_learnt_once_and_may_be_inferred() -> None:
+    known = Holders(contiguous(9, 3), 2)
+    assert [known.of(shard) for shard in range(3)] == [(0, 1), (1, 2), (2, 0)]
+    assert known.before(0, 2) == {0, 1}  # who is asked as the third must be the first that lives
+    assert known.bury([1, 7])  # of whom one is a worker
+    assert not known.bury([1])
+    assert [known.of(shard) for shard in range(3)] == [(0, 2), (2, 0), (2, 0)]
+    assert known.led_by(2) == [1, 2]
+    with pytest.raises(AllCopiesLost, match="servers 0, 1, 2 are lost"):
+        known.bury([0, 2])
+
+
+def test_all_inherit_from_a_dead_server() -> None:
+    """Of four servers with three shards each the second one's go to one other each."""
+    shards = hashed(12, 4, 1)
+    known = Holders(shards, 2)
+    theirs = known.led_by(1)
+    known.bury([1])
+    assert len(theirs) == 3
+    assert sorted(known.primary(shard) for shard in theirs) == [0, 2, 3]
+
+
+def test_an_answer_waits_for_the_slowest_holder() -> None:
+    backups = Backups([1, 2])
+    backups.promise(1, 7, 70)
+    backups.promise(2, 8, 80)
+    backups.keeps(1, 2)
+    assert list(backups.due()) == []
+    backups.keeps(2, 1)
+    assert list(backups.due()) == [(7, 70)]
+    assert backups.owes
+    backups.lose([2])
+    assert list(backups.due()) == [(8, 80)]
+    assert not backups.owes
+
+
+@pytest.mark.parametrize("rule", [Rule("sgd", momentum=0.9, schedule="linear", epochs=4), Rule("adam"), Rule()])
+def test_a_copy_of_a_copy_goes_on_to_the_same_bits(rule: Rule) -> None:
+    piece, weights = Piece(2, 5, 0, 0, 0), torch.arange(8.0)
+    first, second = (ShardCopy(piece, weights, Descend(rule)) for _ in range(2))
+    for number in range(1, 4):
+        first.apply(torch.tensor([0.1, 0.2, 0.3]) * number, number - 1, 5, number, number // 2)
+    second.restore(first.parcel())
+    assert second.has(5, 3)
+    assert not second.has(5, 4)
+    assert not second.has(6, 1)
+    for copy in (first, second):
+        copy.apply(torch.ones(3), 1, 6, 1, 2)
+    assert torch.equal(first.weights, second.weights)
+    assert (first.version, first.staleness) == (second.version, second.staleness) == (4, {0: 3, 2: 1})
+
+
+def test_a_snapshot_may_be_cut_otherwise_than_it_was_made() -> None:
+    """Of three shards, whose rule has made other numbers of steps, into two."""
+    before, after, snapshot = contiguous(6, 3), contiguous(6, 2), Snapshot(6)
+    for number, piece in enumerate(before.pieces):
+        state = {
+            "mean": torch.arange(piece.start, piece.stop, dtype=torch.float32),
+            "step": torch.tensor(10.0 + number),
+        }
+        snapshot.put(before, number, state)
+    found = [Snapshot(6, snapshot.tensors).state(piece) for piece in after.pieces]
+    assert [state["mean"].tolist() for state in found] == [[0, 1, 2], [3, 4, 5]]
+    assert [float(state["step"]) for state in found] == [10, 11]
+    assert Snapshot(6).state(after.pieces[0]) == {}
+
+
+def test_a_push_that_was_passed_on_in_part_is_not_applied() -> None:
+    """Its primary dies before it tells the count: the worker pushes again, and then both are right."""
+    shards, cpu = contiguous(4, 2), torch.device("cpu")
+
+    def program(comm: SimulatedCommunicator) -> tuple[bool, Tensor]:
+        if comm.rank == 0:
+            comm.send(Order(Between.ENTRY, 0, number=1, worker=2, sequence=1).tensor(), 1, Tag.REQUEST)
+            comm.send(torch.ones(2), 1, Tag.PAYLOAD)
+            raise RankDied
+        how = Holders(shards, 2), shards, torch.zeros(4), Add(), None
+        copies = Replication(comm, Outbox(comm), *how, lambda _: None, lambda: Parcel.of({}, {}, cpu))
+        header = Order.room()
+        comm.recv(header, 0, Tag.REQUEST)
+        with pytest.raises(PeerLost):
+            copies.follow(0, Order.read(header))
+        return copies[0].has(2, 1), copies[0].weights
+
+    found = SimulatedWorld(2).run(program)[1]
+    assert found is not None
+    assert not found[0]
+    assert found[1].tolist() == [0, 0]

@@ -1,0 +1,44 @@
+"""Progress in a notebook is one line a task, which is written over."""
+
+import io
+from unittest.mock import Mock, patch
+
+from rich.console import Console
+
+from anabranch.strategies import EpochReport
+from anabranch.training import progress
+from anabranch.training.progress import Rewritten, make_display
+
+
+def as_seen(text: str) -> list[str]:
+    """Lines as a notebook shows them: what follows a carriage return covers what was there."""
+    lines = []
+    for line in text.split("\n"):
+        shown = ""
+        for part in line.split("\r"):
+            shown = part + shown[len(part) :]
+        lines.append(shown.rstrip())
+    return lines
+
+
+def test_epochs_share_a_line() -> None:
+    stream, clock = io.StringIO(), Mock(side_effect=range(1000))
+    with patch.object(progress.time, "monotonic", clock):
+        display = Rewritten(Console(file=stream, force_jupyter=False, width=200))
+        display.start("training", 12, 5, 0)
+        for epoch in range(12):
+            display.on_epoch(EpochReport("training", epoch, 0.5, 0.5, 10, 5, 0.1, epoch == 11, "loss"))
+        display.say("done")
+        display.close()
+    first, second, *rest = as_seen(stream.getvalue())
+    assert first == "training: up to 12 epochs of 5 steps"
+    assert second.startswith("training: epoch 12/12, loss 0.5, ")
+    assert second.endswith("samples/s, done"), "nothing of a longer line is left"
+    assert rest == ["done", ""]
+    assert "epoch 5/12" in stream.getvalue()
+
+
+def test_where_rich_finds_a_notebook_it_is_used() -> None:
+    with patch("rich.console._is_jupyter", return_value=True):
+        assert isinstance(make_display(), Rewritten)
+    assert not isinstance(make_display(), Rewritten)

@@ -1,0 +1,106 @@
+"""A run that its time limit ended continues when it is resumed with a larger limit."""
+
+import json
+import math
+import shutil
+from pathlib import Path
+
+import pytest
+import torch
+from torch import nn
+
+import anabranch
+from anabranch.cli.main import main
+from anabranch.training.checkpoint import TIME_LIMIT, numbered
+from anabranch.training.folder import RunFolder, saved_config
+
+MLP = ["--model", "mlp:64-10", "--epochs", "3"]
+DBN = ["--model", "dbn:64-8-8", "--epochs", "3", "--finetune-epochs", "3"]
+
+
+@pytest.fixture(autouse=True)
+def _in_empty_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def train(*options, out="run"):
+    assert main(["train", *options, "--out", out]) == 0
+    return json.loads(Path(out, "summary.json").read_text())
+
+
+def resume(*options):
+    return train("--resume", "run", *options)
+
+
+def epochs(summary):
+    return [task["epochs"] for task in summary["tasks"]]
+
+
+def fit(**options):
+    torch.manual_seed(0)
+    return anabranch.fit(nn.Linear(64, 10), "digits", **{"epochs": 3, "progress": False, "out": "run"} | options)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("options", "limit"),
+    [(MLP, "1e6"), ([*MLP, "--workers", "2", "--strategy", "diloco"], "inf"), (DBN, "None")],
+)
+def test_continued_run_equals_unlimited_run(options, limit):
+    assert set(epochs(train(*options, "--max-seconds", "0"))) == {1}
+    assert set(epochs(resume())) == {1}
+    continued, whole = resume("--max-seconds", limit), train(*options, out="whole")
+    assert set(epochs(continued)) == {3}
+    assert continued["weights_sha256"] == whole["weights_sha256"]
+    assert Path("run/steps.jsonl").read_text().count("\n") == Path("whole/steps.jsonl").read_text().count("\n")
+    assert len(numbered(Path("run/checkpoints"))) <= 2
+
+
+def test_asynchronous_run_continues():
+    assert epochs(train(*MLP, "--workers", "2", "--strategy", "downpour", "--max-seconds", "0")) == [1]
+    assert epochs(resume("--max-seconds", "1e6")) == [3]
+
+
+def test_only_a_larger_limit_is_stored_and_continues():
+    train(*MLP, "--max-seconds", "1e-9")
+    assert epochs(resume("--max-seconds", "0")) == epochs(resume("--max-seconds", "1e-9")) == [1]
+    assert epochs(resume("--max-seconds", "2e-9")) == epochs(resume("--max-seconds", "2e-9")) == [2]
+    assert saved_config(RunFolder(Path("run"))).run.max_seconds == 2e-9
+
+
+def test_checkpoint_that_does_not_record_the_cause_continues():
+    train(*MLP, "--max-seconds", "0")
+    state = numbered(Path("run/checkpoints"))[-1] / "state.json"
+    content = json.loads(state.read_text())
+    del content["progress"]["running"][TIME_LIMIT]
+    state.write_text(json.dumps(content))
+    assert epochs(resume("--max-seconds", "1e6")) == [3]
+
+
+def test_cleaned_run_stays_finished_with_a_warning(capsys):
+    before = train(*MLP, "--max-seconds", "0")
+    shutil.rmtree("run/checkpoints")
+    assert resume("--max-seconds", "1e6") == before
+    assert "cannot continue" in capsys.readouterr().err
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:the time limit")
+@pytest.mark.parametrize("limit", [1e6, math.inf, None])
+def test_fit_continues(limit):
+    fit(max_seconds=0)
+    continued, whole = fit(max_seconds=limit, resume=True), fit(out=None)
+    assert torch.equal(continued.model.weight, whole.model.weight)
+
+
+@pytest.mark.filterwarnings("ignore:the time limit")
+@pytest.mark.parametrize("limit", [0, 1e5])
+def test_run_ended_by_a_callback_stays_ended(limit):
+    fit(max_seconds=limit, on_epoch=lambda *_: True)
+    assert epochs(fit(max_seconds=1e6, resume=True).summary) == [1]
+
+
+def test_run_ended_by_patience_stays_ended():
+    options = {"epochs": 20, "patience": 1, "learning_rate": 1e-30}
+    before = epochs(fit(max_seconds=1e5, **options).summary)
+    assert epochs(fit(max_seconds=1e6, resume=True, **options).summary) == before == [2]

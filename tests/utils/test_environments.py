@@ -1,0 +1,148 @@
+"""Schedulers, containers and file systems as their documentation describes them, imitated."""
+
+import errno
+import json
+import os
+import stat
+import subprocess
+import sys
+import time
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+from numba.core.caching import Cache
+
+from anabranch.cli.diagnostics import checks_mpi, look
+from anabranch.cli.main import main
+from anabranch.errors import UsageError
+from anabranch.kernels.machine import machine
+from anabranch.training import folder
+from anabranch.training.config.schema import Config
+from anabranch.utils import cores, launch_info
+from anabranch.utils.cores import Allotment, least_share
+
+TRAIN = ["train", "--model", "mlp:64-10", "--epochs", "4", "--checkpoint-seconds", "0", "--out", "run"]
+
+
+@pytest.fixture(autouse=True)
+def _elsewhere(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def weights():
+    return json.loads(Path("run/summary.json").read_text())["weights_sha256"]
+
+
+def raising(number):
+    def fail(*_, **__):
+        raise OSError(number, os.strerror(number))
+
+    return fail
+
+
+def test_cores_are_the_least_of_affinity_quota_and_neighbours(monkeypatch):
+    high = list(range(500, 516))  # beyond what lxcfs says that there are
+    assert least_share([Allotment("a", high, {})] * 2) == 8
+    assert least_share([Allotment("a", high, {"job": 6.5})] * 2) == 3
+    assert least_share([Allotment(host, high, {"job": 6.5}) for host in "ab"]) == 6
+    assert least_share([Allotment("a", high[:4], {}), Allotment("a", high[4:], {})]) == 4
+    assert least_share([Allotment("a", high, {container: 6.5}) for container in "xy"]) == 6
+    assert least_share([Allotment("a", high, {container: 6.5, "pod": 8}) for container in "xy"]) == 4
+    monkeypatch.setattr(cores, "_own_quotas", lambda: {"job": 0.5})
+    assert cores.cores() == 1
+
+
+@pytest.mark.parametrize(
+    ("variables", "ranks", "rank"),
+    [
+        ({"PALS_RANKID": "5", "PALS_LOCAL_SIZE": "4"}, 1, 5),
+        ({"ALPS_APP_PE": "3"}, 1, 3),
+        ({"SLURM_PROCID": "2", "SLURM_NPROCS": "4", "SLURM_STEPID": "0"}, 4, 2),
+        ({"SLURM_PROCID": "0", "SLURM_NPROCS": "4", "SLURM_STEPID": "4294967290"}, 0, 0),
+    ],
+)
+def test_variables_of_cray_and_of_old_slurm(variables, ranks, rank):
+    assert (launch_info.started_ranks(variables), launch_info.own_rank(variables)) == (ranks, rank)
+
+
+def test_a_job_of_several_tasks_is_told_how_to_use_them(monkeypatch, capsys):
+    monkeypatch.setenv("SLURM_NTASKS", "8")
+    assert main(TRAIN) == 0
+    assert "this job has 8 tasks" in capsys.readouterr().err
+
+
+def test_a_task_is_a_run_of_its_own(monkeypatch, capsys):
+    monkeypatch.setenv("SLURM_PROCID", "1")
+    monkeypatch.setenv("SLURM_STEP_NUM_TASKS", "2")
+    assert [main([*TRAIN, "--world=single"]) for _ in range(2)] == [0, 2]
+    assert "is not empty" in capsys.readouterr().err
+
+
+def test_tasks_that_find_one_name_do_not_share_it(monkeypatch):
+    names = iter(["a", "a", "b"])
+    monkeypatch.setattr(folder, "default_path", lambda _: Path(next(names)))
+    assert [folder.claimed_path(Config()).name for _ in range(2)] == ["a", "b"]
+    monkeypatch.setattr(folder.RunFolder, "check_free", lambda _: None)
+    folder.RunFolder(Path("a")).create(Config())
+    with pytest.raises(UsageError, match="another run has just begun"):
+        folder.RunFolder(Path("a")).create(Config())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("restart", [None, "TORCHELASTIC_RESTART_COUNT", "SLURM_RESTART_COUNT"])
+def test_a_restart_goes_on_from_the_last_sound_checkpoint(restart, monkeypatch, capsys):
+    command = [*TRAIN, "--overwrite" if restart else "--auto-resume"]
+    assert main(command) == 0
+    undisturbed = weights()
+    Path("run/summary.json").unlink()
+    os.truncate("run/checkpoints/000004/rank-0.safetensors", 100)
+    if restart:
+        monkeypatch.setenv(restart, "1")
+    assert main(command) == 0
+    assert "going on from 000003" in capsys.readouterr().err
+    assert weights() == undisturbed
+
+
+def test_overwrite_replaces_a_run_and_nothing_else():
+    assert main(TRAIN) == 0
+    first = weights()
+    Path("run/notes.txt").write_text("mine")
+    assert main([*TRAIN, "--overwrite", "--batch-size", "100000"]) == 2
+    assert weights() == first
+    assert main([*TRAIN, "--overwrite", "--seed", "1"]) == 0
+    assert weights() != first
+    assert Path("run/notes.txt").read_text() == "mine"
+    Path("config.toml").write_text("mine")
+    assert main([*TRAIN, "--overwrite", "--out", "."]) == 2
+    assert Path("config.toml").read_text() == "mine"
+
+
+def test_folders_that_cannot_be_synced_or_deleted(monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "fsync", lambda fd: stat.S_ISDIR(os.fstat(fd).st_mode) and raising(errno.EINVAL)())
+        patch.setattr(os, "rmdir", raising(errno.ENOTEMPTY))
+        assert main(TRAIN) == 0
+
+
+def test_kernels_run_where_their_cache_is_full(monkeypatch):
+    monkeypatch.setattr(Cache, "_save_overload", raising(errno.EDQUOT))
+    assert machine(lambda x: x + 1, [])(1) == 2
+
+
+def test_the_doctor_knows_old_slurm_and_debian(monkeypatch):
+    said = SimpleNamespace(output="", complaints="srun: MPI types are...\nsrun: none\nsrun: pmix\n")
+    monkeypatch.setattr(look, "run_bounded", lambda *_: said)
+    assert look._srun_plugins() == ("none", "pmix")
+    library = Path("usr/lib/x86_64-linux-gnu/libmpi.so.40")
+    library.parent.mkdir(parents=True)
+    library.touch()
+    assert checks_mpi._beside(SimpleNamespace(path="usr/bin/mpirun")) == str(library)
+
+
+@pytest.mark.processes
+def test_a_killed_command_ends_its_launcher():
+    launcher = "trap 'touch ended; exit' TERM; sleep 1; kill -9 $PPID; sleep 100 & wait"
+    program = f"from anabranch.utils.launch import *; supervise(['sh', '-c', {launcher!r}], os.environ, Path('no'))"
+    assert subprocess.run([sys.executable, "-c", program], check=False).returncode == -9
+    assert any(Path("ended").exists() or time.sleep(0.05) for _ in range(1000))

@@ -1,0 +1,21 @@
+"""What is said on a terminal is text, whatever names are in it."""
+
+import io
+
+import pytest
+from rich.console import Console
+
+from anabranch.training.progress import Bars, Plain
+from anabranch.utils.output import say
+
+
+@pytest.mark.parametrize(
+    "saying", [say, lambda console, text: Plain(console).say(text), lambda c, text: Bars(c).say(text)]
+)
+def test_nothing_in_a_line_acts(saying) -> None:
+    shown = io.StringIO()
+    saying(
+        Console(file=shown, force_terminal=True, width=20),
+        "a [red]class[/] :heart:\x1b[31m of two\nlines, long as it is",
+    )
+    assert shown.getvalue() == "a [red]class[/] :heart:\\x1b[31m of two\\nlines, long as it is\n"
