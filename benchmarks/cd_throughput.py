@@ -18,7 +18,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from anabranch.training.limit import contrastive_divergence
+from anabranch.training.roofline import contrastive_divergence
 from harness import environments, report
 from harness.contestant import PRECISIONS, Contestant, Entry, compete, contest, own_cores
 from harness.data import Files, write_data

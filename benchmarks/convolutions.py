@@ -24,7 +24,7 @@ from torch.nn import functional as F
 import anabranch
 from anabranch.models.convolutional import Convolutional, network
 from anabranch.objectives import Precision
-from anabranch.training.limit import of_layers, step_seconds
+from anabranch.training.roofline import of_layers, step_seconds
 from harness.contestant import PRECISIONS
 
 NETWORK = "1x28x28-conv32@5-max2-conv64@5-max2-512-256-10"

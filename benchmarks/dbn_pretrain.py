@@ -24,7 +24,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from anabranch.training.limit import back_propagation, contrastive_divergence
+from anabranch.training.roofline import back_propagation, contrastive_divergence
 from harness import report
 from harness.contestant import PRECISIONS, Contestant, Entry, compete, contest, own_cores
 from harness.data import write_data

@@ -58,8 +58,7 @@ from anabranch.strategies.parameter_server.partition import Partition, partition
 from anabranch.strategies.parameter_server.shard_server import ShardServer
 from anabranch.strategies.parameter_server.store import ShardStore
 from anabranch.strategies.parameter_server.tracker import TaskTracker, Worker
-from anabranch.strategies.parameter_server.traffic import WorkerTotals
-from anabranch.strategies.parameter_server.transport import PushInfo, Transport
+from anabranch.strategies.parameter_server.transport import PushInfo, Transport, WorkerTotals
 from anabranch.strategies.parameter_server.update import Add, Descend, Update
 from anabranch.utils.launch import find_mpirun, mpirun_command
 from harness import report

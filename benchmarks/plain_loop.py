@@ -24,7 +24,7 @@ from torch.nn import functional as F
 
 import anabranch
 from anabranch.kernels.products import using
-from anabranch.training.limit import back_propagation, step_seconds
+from anabranch.training.roofline import back_propagation, step_seconds
 
 RATE = 0.05
 Contestant = Callable[[nn.Module, Tensor, Tensor, argparse.Namespace, float], list[float]]

@@ -35,8 +35,7 @@ from anabranch.strategies.parameter_server.partition import partition
 from anabranch.strategies.parameter_server.shard_server import ShardServer
 from anabranch.strategies.parameter_server.store import ShardStore
 from anabranch.strategies.parameter_server.tracker import TaskTracker, Worker
-from anabranch.strategies.parameter_server.traffic import WorkerTotals
-from anabranch.strategies.parameter_server.transport import PushInfo
+from anabranch.strategies.parameter_server.transport import PushInfo, WorkerTotals
 from anabranch.strategies.parameter_server.update import Descend
 from anabranch.strategies.parameter_server.vectors import Push
 from anabranch.types import Batch

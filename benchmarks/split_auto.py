@@ -19,9 +19,9 @@ import torch
 
 from anabranch.data import Dataset, Examples
 from anabranch.simulation.cluster import load_cluster
-from anabranch.simulation.outline import outline
-from anabranch.simulation.plan import make_stage
 from anabranch.simulation.planner import Job, Way, candidates, choose
+from anabranch.simulation.replica import outline
+from anabranch.simulation.stage import make_stage
 from anabranch.simulation.timing import Timing, timed_tasks
 from anabranch.strategies import EpochReport
 from anabranch.training.config.parallel import ParallelOptions

@@ -35,8 +35,7 @@ from torch import Tensor
 
 import anabranch
 from anabranch.comm.abilities import VirtualTime, virtual_time
-from anabranch.experiments.papers.douillard.decoder import Decoder, cross_entropy
-from anabranch.experiments.papers.douillard.text import Windows, sources, spread
+from anabranch.experiments.papers.douillard.trials import Decoder, Windows, cross_entropy, sources, spread
 from anabranch.simulation.cluster import Cluster, Link, load_cluster
 from anabranch.strategies import Hosting
 from anabranch.strategies.catalogue import find, strategy

@@ -17,8 +17,7 @@ from pathlib import Path
 import torch
 
 import anabranch
-from anabranch.experiments.papers.douillard.decoder import Decoder, cross_entropy
-from anabranch.experiments.papers.douillard.text import Windows, sources, spread
+from anabranch.experiments.papers.douillard.trials import Decoder, Windows, cross_entropy, sources, spread
 from anabranch.strategies import strategy
 from anabranch.utils.launch_info import started_ranks
 from harness.rig import Rig

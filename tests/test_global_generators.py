@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 import torch
 
-from anabranch.objectives.noise import ModuleNoise
+from anabranch.objectives.numerics import ModuleNoise
 from anabranch.seeding import private_generators, seed_global_generators
 
 CPU = torch.device("cpu")

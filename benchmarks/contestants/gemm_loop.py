@@ -4,7 +4,7 @@ import torch
 
 from anabranch.kernels.products import using
 from anabranch.objectives import Precision
-from anabranch.training.limit import back_propagation, contrastive_divergence, step
+from anabranch.training.roofline import back_propagation, contrastive_divergence, step
 from harness.worker import Settings, Train, Trained, serve
 
 

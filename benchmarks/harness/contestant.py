@@ -13,7 +13,7 @@ from typing import Any
 
 import torch
 
-from anabranch.utils.others import LoadWatch, disturbance
+from anabranch.utils.cores import LoadWatch, disturbance
 from harness.worker import Settings
 
 PRECISIONS = ("float32", "bf16-mixed") if torch.ops.mkldnn._is_mkldnn_bf16_supported() else ("float32",)

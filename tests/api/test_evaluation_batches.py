@@ -11,7 +11,7 @@ from torch.nn.utils.rnn import pad_sequence
 from torch.utils.data import DataLoader, TensorDataset
 
 import anabranch
-from anabranch.objectives.evaluation import running_loss
+from anabranch.objectives.evaluation import measures
 from anabranch.objectives.evaluation.measures import mean_loss, measured
 from anabranch.types import Batch
 
@@ -98,14 +98,14 @@ WEIGHTS = torch.arange(1.0, 6.0)
 def test_the_loss_is_exact_and_keeps_outputs_only_if_it_must(
     loss: Any, logits: Tensor, targets: Tensor, streamed: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    sizes, value = list[int](), running_loss.RunningLoss._value
+    sizes, value = list[int](), measures.RunningLoss._value
 
     def record(self: Any, output: Tensor, y: Tensor) -> float:
         sizes.append(len(y))
         return value(self, output, y)
 
-    monkeypatch.setattr(running_loss, "GROUP_BYTES", logits[:3].nbytes)
-    monkeypatch.setattr(running_loss.RunningLoss, "_value", record)
+    monkeypatch.setattr(measures, "GROUP_BYTES", logits[:3].nbytes)
+    monkeypatch.setattr(measures.RunningLoss, "_value", record)
     batches = Batch(logits, targets).split(20)
     assert mean_loss(nn.Identity(), loss, batches) == pytest.approx(loss(logits, targets).item())
     assert max(sizes) == (4 if streamed else 40)

@@ -11,7 +11,7 @@ from torch import nn
 
 import anabranch
 from anabranch.data import as_dataset
-from anabranch.data.program import found as found_module
+from anabranch.data.program import in_memory as found_module
 
 CHANCE = np.random.default_rng(0)
 OPTIONS: dict[str, Any] = {"epochs": 2, "batch_size": 8, "threads": 1, "progress": False}

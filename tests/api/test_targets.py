@@ -11,8 +11,8 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 import anabranch
+from anabranch.api.inputs import are_quantities
 from anabranch.api.targets import aligned
-from anabranch.api.whole_numbers import are_quantities
 from anabranch.data import Dataset, Rules, as_dataset
 from anabranch.errors import DataError, UsageError
 from anabranch.objectives.numerics import FLOAT32

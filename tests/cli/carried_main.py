@@ -9,7 +9,7 @@ import torch
 from torch import nn
 
 import anabranch
-from anabranch.comm.carried import CarriedWorld
+from anabranch.comm.multiplexed import CarriedWorld
 from anabranch.comm.processes import joined
 from anabranch.optim import Rule
 from anabranch.strategies.catalogue import SELF_CONTAINED

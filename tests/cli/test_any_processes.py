@@ -15,7 +15,7 @@ from launching import run_mpi
 from test_restarts import DYING
 
 from anabranch.cli.main import main
-from anabranch.cli.restarting import restarting
+from anabranch.cli.train import restarting
 from anabranch.errors import RunLost
 from anabranch.strategies.catalogue import CATALOGUE, SELF_CONTAINED
 from anabranch.training import polling

@@ -12,11 +12,11 @@ import torch
 from cli_helpers import CLASSES, sentence, summary, train, write_data
 from PIL import Image
 
-from anabranch.cli.figures import judgement_data, judgement_lines
+from anabranch.cli.evaluate import judgement_data, judgement_lines
 from anabranch.cli.main import main
 from anabranch.data import load
 from anabranch.data.labels import numbers
-from anabranch.objectives.evaluation.judgement import Judgement
+from anabranch.objectives.evaluation.classification import Judgement
 from anabranch.training.folder import RunFolder
 
 Captured = pytest.CaptureFixture[str]

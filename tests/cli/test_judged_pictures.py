@@ -10,9 +10,9 @@ from cli_helpers import EXAMPLES, sentence, summary, train, write_data
 from PIL import Image
 
 from anabranch.cli.main import main
-from anabranch.experiments.report.mistakes import mistakes_section
 from anabranch.experiments.report.page import Tags
 from anabranch.experiments.report.records import read_run
+from anabranch.experiments.report.run import mistakes_section
 
 Captured = pytest.CaptureFixture[str]
 

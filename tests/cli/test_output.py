@@ -75,8 +75,8 @@ def test_the_summary_holds_the_speed_of_every_task(run: Path) -> None:
 def test_tasks_that_are_worth_it_are_held_against_the_limit(
     tmp_path: Path, capsys: Captured, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("anabranch.training.speed.WORTH_SECONDS", 0.0)
-    monkeypatch.setattr("anabranch.training.limit.SECONDS", 0.001)
+    monkeypatch.setattr("anabranch.training.roofline.WORTH_SECONDS", 0.0)
+    monkeypatch.setattr("anabranch.training.roofline.SECONDS", 0.001)
     assert train(write_data(tmp_path), tmp_path / "run", "--workers", "2") == 0
     tasks = summary(tmp_path / "run")["tasks"]
     assert all(
@@ -93,7 +93,7 @@ def test_tasks_that_are_worth_it_are_held_against_the_limit(
 def test_a_module_of_the_users_own_has_samples_alone(
     tmp_path: Path, capsys: Captured, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("anabranch.training.speed.WORTH_SECONDS", 0.0)
+    monkeypatch.setattr("anabranch.training.roofline.WORTH_SECONDS", 0.0)
     monkeypatch.chdir(tmp_path)
     (tmp_path / "own_linear.py").write_text("from torch import nn\n\n\ndef net():\n    return nn.Linear(16, 3)\n")
     assert train(write_data(tmp_path), tmp_path / "run", "--model", "own_linear:net") == 0

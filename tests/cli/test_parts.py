@@ -6,7 +6,7 @@ from cli_helpers import TINY, record, sentence, summary, train, write_data, writ
 from safetensors.torch import load_file
 
 from anabranch.cli.main import main
-from anabranch.strategies.tied import DISTANCE
+from anabranch.strategies.admm_parts import DISTANCE
 
 ADMM = ["--strategy", "admm", "--model", "mlp:16-8-6-3"]
 TUNED = ["--model", "dbn:16-12-12", "--finetune-strategy", "admm"]

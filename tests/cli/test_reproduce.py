@@ -19,7 +19,7 @@ from cli_helpers import sentence
 from anabranch.cli.main import main
 from anabranch.cli.reproduce import parse
 from anabranch.errors import Interrupted
-from anabranch.experiments import decisions
+from anabranch.experiments import paper as decisions
 from anabranch.experiments.catalogue import PAPERS
 from anabranch.experiments.runner import Runner
 

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 from cli_helpers import assert_same_result, sentence, train, write_data
 
-from anabranch.cli.restarting import restarting
+from anabranch.cli.train import restarting
 from anabranch.errors import RunLost
 
 Captured = pytest.CaptureFixture[str]

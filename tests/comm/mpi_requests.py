@@ -19,11 +19,11 @@ from torch import Tensor
 
 from anabranch.comm import Communicator
 from anabranch.comm.mpi import MpiCommunicator
-from anabranch.comm.mpi import request as mpi_request
+from anabranch.comm.mpi import messages as mpi_request
+from anabranch.comm.mpi.buffers import PROGRESS, ProgressEngine
 from anabranch.comm.mpi.failures import Failures
 from anabranch.comm.mpi.library import MPI
-from anabranch.comm.mpi.progress import PROGRESS, ProgressEngine
-from anabranch.comm.mpi.request import landing
+from anabranch.comm.mpi.messages import landing
 from anabranch.comm.mpi.window import MpiWindow
 from anabranch.errors import CommunicationError, ReceiveTimeout, Unsupported, UsageError
 

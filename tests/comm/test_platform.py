@@ -10,8 +10,8 @@ import torch
 from launching import find_mpirun, run_mpi
 
 from anabranch.comm import mapped, shared_reduce
-from anabranch.utils import launch_info, shared_memory
-from anabranch.utils.reports import Report
+from anabranch.utils import files, launch_info
+from anabranch.utils.launch import Report
 
 needs_mpi = pytest.mark.skipif(find_mpirun() is None, reason="no mpirun")
 
@@ -52,9 +52,9 @@ def test_ranks_agree_when_one_finds_no_room(tmp_path):
 
 
 def test_mpi_moves_to_the_temporary_folder_when_dev_shm_is_small(monkeypatch):
-    monkeypatch.setattr(shared_memory, "get_free_bytes", lambda folder: 64 << 20)
-    assert shared_memory.choose_mpi_folder(2) == shared_memory.DEV_SHM
-    assert shared_memory.choose_mpi_folder(8) != shared_memory.DEV_SHM
+    monkeypatch.setattr(files, "get_free_bytes", lambda folder: 64 << 20)
+    assert files.choose_mpi_folder(2) == files.DEV_SHM
+    assert files.choose_mpi_folder(8) != files.DEV_SHM
 
 
 def test_shared_tensor_leaves_room_for_mpi(tmp_path, monkeypatch):
@@ -69,7 +69,7 @@ def test_shared_tensor_leaves_room_for_mpi(tmp_path, monkeypatch):
 def test_space_is_reserved_without_posix_fallocate(tmp_path, monkeypatch):
     monkeypatch.delattr(os, "posix_fallocate")
     with (tmp_path / "file").open("wb") as file:
-        shared_memory.reserve_space(file.fileno(), 1_500_000)
+        files.reserve_space(file.fileno(), 1_500_000)
     assert (tmp_path / "file").stat().st_size == 1_500_000
 
 
@@ -96,7 +96,8 @@ def test_staging_through_the_host_can_be_forced(value, expected, monkeypatch):
 
 @needs_mpi
 def test_progress_thread_sets_the_device_before_it_calls_mpi(monkeypatch):
-    from anabranch.comm.mpi import buffers, progress
+    from anabranch.comm.mpi import buffers
+    from anabranch.comm.mpi import buffers as progress
 
     engine, events, advanced = progress.ProgressEngine(threaded=True), [], threading.Event()
     monkeypatch.setattr(buffers, "PROGRESS", engine)

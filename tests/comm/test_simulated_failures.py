@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from anabranch.comm import RankDied, SimulatedCommunicator, SimulatedWorld
-from anabranch.comm.failures import Fate
+from anabranch.comm.costs import Fate
 from anabranch.errors import PeerLost
 
 

@@ -6,9 +6,8 @@ from running import Ran
 from anabranch.experiments.report.html import packed_library
 from anabranch.experiments.report.layers import MOST_FIELDS
 from anabranch.experiments.report.wanted import PAGES
-from anabranch.objectives.evaluation.judgement import MOST_CLASSES, MOST_MISTAKES
-from anabranch.training.features import MOST_LAYERS, MOST_MAPS, MOST_PIXELS
-from anabranch.training.gallery import GIBBS_STEPS, SHOWN
+from anabranch.objectives.evaluation.classification import MOST_CLASSES, MOST_MISTAKES
+from anabranch.training.gallery import GIBBS_STEPS, MOST_LAYERS, MOST_MAPS, MOST_PIXELS, SHOWN
 
 PAGE = "docs/report.md"
 

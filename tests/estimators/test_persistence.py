@@ -18,7 +18,7 @@ from safetensors.torch import save_file
 from sklearn.base import BaseEstimator, clone
 
 from anabranch import BernoulliRBM, DBNClassifier, MLPClassifier
-from anabranch.estimators.packing import Packer, unpack
+from anabranch.estimators.persistence import Packer, unpack
 from anabranch.optim import Rule
 from anabranch.strategies import Averaging, Downpour, Hosting, TaskState
 

@@ -18,8 +18,7 @@ from anabranch.objectives import (
 )
 from anabranch.objectives.base import weight_dtype
 from anabranch.objectives.layerwise import contrastive_divergence, denoising
-from anabranch.objectives.noise import ModuleNoise, OwnStates, TorchStates
-from anabranch.objectives.numerics import Numerics
+from anabranch.objectives.numerics import ModuleNoise, Numerics, OwnStates, TorchStates
 from anabranch.objectives.plain import PlainDenoisingAutoencoder
 from anabranch.optim import Rule
 from anabranch.types import Batch

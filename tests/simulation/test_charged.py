@@ -10,8 +10,8 @@ from anabranch.models import RBM
 from anabranch.objectives import ContrastiveDivergence
 from anabranch.optim import Rule
 from anabranch.seeding import generator
-from anabranch.simulation.charged import Charged, Uncomputed
 from anabranch.simulation.cluster import Cluster, Link, Load, Network, Nodes, Speed, Straggling
+from anabranch.simulation.cost_wrappers import Charged, Uncomputed
 from anabranch.simulation.stage import Stage
 from anabranch.types import Batch
 

@@ -8,7 +8,7 @@ from anabranch.models import RBM, mlp
 from anabranch.models.flat import flat_parameters
 from anabranch.simulation.cluster import Load
 from anabranch.simulation.loads import counted, load_of
-from anabranch.training.limit import back_propagation, contrastive_divergence, denoising, gradient
+from anabranch.training.roofline import back_propagation, contrastive_divergence, denoising, gradient
 
 
 def dataset(width: int) -> Dataset:

@@ -6,7 +6,7 @@ import pytest
 
 from anabranch.cli.sharing import machine_memory
 from anabranch.errors import UsageError
-from anabranch.simulation.outline import copies, parse_memory
+from anabranch.simulation.replica import copies, parse_memory
 from anabranch.utils.formatting import memory_text
 
 

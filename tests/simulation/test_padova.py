@@ -8,7 +8,7 @@ import torch
 
 from anabranch.data import Dataset, Examples
 from anabranch.simulation.cluster import load_cluster
-from anabranch.simulation.plan import make_stage
+from anabranch.simulation.stage import make_stage
 from anabranch.simulation.timing import Timing, timed_tasks
 from anabranch.training.config.schema import Config
 from anabranch.training.config.tables import PRESETS, updated

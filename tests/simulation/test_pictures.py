@@ -13,7 +13,7 @@ from PIL import Image
 
 from anabranch.comm.ledger import KINDS, Span
 from anabranch.simulation.pictures import draw_sweep, draw_timeline
-from anabranch.simulation.relative import relative
+from anabranch.simulation.sweep import relative
 from anabranch.simulation.timeline import beginning, left_out, merged
 
 

@@ -10,8 +10,8 @@ from anabranch.comm.ledger import Account
 from anabranch.data import Dataset, Examples
 from anabranch.seeding import generator
 from anabranch.simulation.cluster import AugmentationSpeed, Cluster, Link, Network, Nodes, Speed
-from anabranch.simulation.plan import make_stage, unpriced
 from anabranch.simulation.rows import timing_row
+from anabranch.simulation.stage import make_stage, unpriced
 from anabranch.training.backend import drive
 from anabranch.training.config.schema import Config
 from anabranch.training.config.tables import updated

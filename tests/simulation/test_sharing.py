@@ -8,8 +8,8 @@ from torch import Tensor, nn
 
 from anabranch.errors import UsageError
 from anabranch.simulation.cluster import Straggling, load_cluster
-from anabranch.simulation.outline import outline
 from anabranch.simulation.planner import MARGIN, Job, candidates, choose, describe_choice, priced
+from anabranch.simulation.replica import outline
 from anabranch.training.config.schema import ModelOptions
 
 SMALL_CNN = "cnn:1x12x12-conv4@3-max2-conv8@3-200-10"

@@ -7,8 +7,7 @@ from typing import Any
 import pytest
 from rich.console import Console
 
-from anabranch.simulation.relative import OVERSUBSCRIBED, captions, exponent, place, relative
-from anabranch.simulation.sweep import timing_table
+from anabranch.simulation.sweep import OVERSUBSCRIBED, captions, exponent, place, relative, timing_table
 from anabranch.utils.formatting import digits, seconds_text
 
 

@@ -12,8 +12,7 @@ from anabranch.data import Dataset, Examples
 from anabranch.errors import PeerLost, UsageError
 from anabranch.seeding import generator
 from anabranch.simulation.cluster import AugmentationSpeed, Cluster, Failure, Link, Network, Nodes, Speed, Straggling
-from anabranch.simulation.plan import make_stage
-from anabranch.simulation.stage import Stage
+from anabranch.simulation.stage import Stage, make_stage
 from anabranch.simulation.timing import Lengths, Timing, timed_tasks
 from anabranch.training.backend import drive
 from anabranch.training.config.schema import Config

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from anabranch.comm.base import Communicator
-from anabranch.experiments import processes
+from anabranch.experiments import cell
 from anabranch.optim import DEFAULT_RULE, Rule
 from anabranch.strategies import CATALOGUE, Task
 from anabranch.strategies.declaration import declaration_of, declared
@@ -54,7 +54,7 @@ CATALOGUE[entry.name] = entry
 from anabranch.cli import preloaded  # noqa: E402, F401 # for the runs of a comparison, which are forked
 from anabranch.cli.main import main  # noqa: E402
 
-processes.PRELOADED = __name__
+cell.PRELOADED = __name__
 
 
 def run(commands: list[str]) -> None:

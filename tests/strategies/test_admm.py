@@ -11,8 +11,7 @@ import anabranch
 from anabranch.errors import UsageError
 from anabranch.optim import Rule
 from anabranch.strategies import ADMM, Allreduce
-from anabranch.strategies.tied import DISTANCE, Course
-from anabranch.strategies.ties import Tie, memory, proximal, visit
+from anabranch.strategies.admm_parts import DISTANCE, Course, Tie, memory, proximal, visit
 from anabranch.training.summary import weights_sha256
 
 BETA, STRIDE = 0.7, 0.3

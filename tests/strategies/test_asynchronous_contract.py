@@ -1,6 +1,6 @@
 """What every catalogued strategy whose workers go at their own pace must do, wherever its parameters are.
 
-That is `anabranch.testing.own_pace`, and what only we demand. Breaches are in test_own_pace_breaches.py.
+That is `anabranch.testing.asynchronous`, and what only we demand. Breaches are in test_own_pace_breaches.py.
 """
 
 from typing import Any
@@ -26,7 +26,7 @@ from anabranch.strategies import (
 )
 from anabranch.strategies.catalogue import SELF_CONTAINED, Options
 from anabranch.testing import check_strategy
-from anabranch.testing.own_pace import CHECKS
+from anabranch.testing.asynchronous import CHECKS
 from anabranch.testing.tasks import TrafficJournal, classifier, pcd, quadratic, rbm, train
 
 RULE = Rule("sgd", learning_rate=0.1)

@@ -33,8 +33,17 @@ from anabranch.strategies.parameter_server.plan import Plan
 from anabranch.strategies.parameter_server.replica import Replica
 from anabranch.strategies.parameter_server.run import asynchronous
 from anabranch.strategies.parameter_server.update import Add, Put
-from anabranch.testing.checks import StoppingJournal
-from anabranch.testing.tasks import Quadratic, TrafficJournal, classifier, make_shard, pcd, quadratic, rbm, train
+from anabranch.testing.tasks import (
+    Quadratic,
+    StoppingJournal,
+    TrafficJournal,
+    classifier,
+    make_shard,
+    pcd,
+    quadratic,
+    rbm,
+    train,
+)
 from anabranch.types import Batch, Step
 
 RANKS = Hosting("ranks", 1)

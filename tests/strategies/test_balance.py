@@ -10,7 +10,7 @@ from anabranch.errors import UsageError
 from anabranch.objectives import Objective
 from anabranch.strategies import Allreduce, Averaging, FixedEpochs, Strategy
 from anabranch.strategies.balance import shares
-from anabranch.testing import in_step
+from anabranch.testing import synchronous
 from anabranch.testing.tasks import RankResult, classifier, make_shard, train_on
 from anabranch.types import Batch
 
@@ -38,7 +38,7 @@ class Timed(Objective):
 def trained(kind: type = Allreduce, *, balance: bool, epochs: int) -> tuple[RankResult, float]:
     def program(comm: SimulatedCommunicator) -> RankResult:
         part = make_shard(comm.rank, WORKERS, BATCH, EXAMPLES)
-        strategy = kind(in_step.RULE, balance=balance)
+        strategy = kind(synchronous.RULE, balance=balance)
         return train_on(comm, strategy, partial(Timed, comm), stopping=FixedEpochs(epochs), part=part)
 
     world = SimulatedWorld(WORKERS)
@@ -70,7 +70,7 @@ def test_shares_by_hand() -> None:
 @pytest.mark.parametrize("strategy", [Allreduce(balance=True), Averaging(every=4, balance=True)])
 def test_it_keeps_the_contract(strategy: Strategy) -> None:
     for check in ("converges", "steps", "repeats", "resumes"):
-        in_step.CHECKS[check](strategy)
+        synchronous.CHECKS[check](strategy)
 
 
 def test_what_is_sent_before_cannot_be_weighed() -> None:

@@ -20,9 +20,8 @@ from anabranch.objectives import BackPropagation
 from anabranch.optim import Rule
 from anabranch.seeding import derive_seed, generator
 from anabranch.strategies import CATALOGUE, FixedEpochs, Hosting, Shard, Strategy, TaskState, strategy
-from anabranch.testing.checks import StoppingJournal
-from anabranch.testing.own_pace import is_own_pace, servers
-from anabranch.testing.tasks import CLASSES, FEATURES, RankResult, make_shard, train_on
+from anabranch.testing.asynchronous import is_own_pace, servers
+from anabranch.testing.tasks import CLASSES, FEATURES, RankResult, StoppingJournal, make_shard, train_on
 
 DRAWS, GROUPS, EPOCHS = int(os.environ.get("ANABRANCH_COMBINATIONS", "24")), 4, 4
 RULES: dict[str, dict[str, list[Any]]] = {

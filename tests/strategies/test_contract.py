@@ -13,9 +13,8 @@ from anabranch.optim import Rule
 from anabranch.strategies import Averaging, Hosting, Strategy, Task, strategy
 from anabranch.strategies.catalogue import Options
 from anabranch.testing import BrokenContract, check_strategy
-from anabranch.testing.checks import OBJECTIVES
-from anabranch.testing.in_step import CHECKS, RULE, RULES, check_resumes_on
-from anabranch.testing.tasks import classifier, train
+from anabranch.testing.synchronous import CHECKS, RULE, RULES, check_resumes_on
+from anabranch.testing.tasks import OBJECTIVES, classifier, train
 from anabranch.types import Step
 
 CASES: list[tuple[str, int | None]] = [

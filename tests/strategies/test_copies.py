@@ -9,14 +9,14 @@ import pytest
 import torch
 from torch import Tensor
 
-from anabranch.comm.failures import Fate
+from anabranch.comm.costs import Fate
 from anabranch.comm.simulated import SimulatedCommunicator, SimulatedWorld
 from anabranch.errors import PeerLost, UsageError
 from anabranch.optim import Rule
 from anabranch.strategies import Downpour, Hosting, Strategy
 from anabranch.strategies.project_adam import ProjectAdam
 from anabranch.strategies.sandblaster import Sandblaster
-from anabranch.testing import own_pace
+from anabranch.testing import asynchronous
 from anabranch.testing.failures import Links, Schedule
 from anabranch.testing.tasks import classifier, make_shard, train_on
 
@@ -51,7 +51,7 @@ def test_when_all_copies_of_a_shard_die_at_once_the_run_says_so() -> None:
 
 def learn(strategy: Strategy, deaths: dict[int, float]) -> tuple[Tensor, float]:
     """What one worker learns behind its servers, and the seconds that it takes."""
-    servers = own_pace.servers(strategy)
+    servers = asynchronous.servers(strategy)
 
     def program(comm: SimulatedCommunicator) -> tuple[Tensor, float]:
         found = train_on(comm, strategy, classifier, part=make_shard(comm.rank - servers, 1))
@@ -81,7 +81,7 @@ def test_one_worker_learns_the_same_whoever_serves_it(make: Callable[..., Strate
     "strategy", [Downpour(hosting=TWO, compress="int8"), ProjectAdam(hosting=TWO)], ids=["int8", "adam"]
 )
 def test_the_contract_holds(check: str, strategy: Strategy) -> None:
-    own_pace.CHECKS[check](strategy)
+    asynchronous.CHECKS[check](strategy)
 
 
 def test_refusals() -> None:

@@ -6,11 +6,10 @@ import pytest
 import torch
 
 import anabranch
-from anabranch.comm.compression.low_rank import LowRankMean
+from anabranch.comm.compression.mean import LowRankMean
 from anabranch.comm.simulated import SimulatedWorld
 from anabranch.data import Examples
-from anabranch.data.dealing import arranged
-from anabranch.data.sharding import shard
+from anabranch.data.sharding import arranged, shard
 from anabranch.errors import UsageError
 from anabranch.models import mlp
 from anabranch.objectives import BackPropagation

@@ -10,8 +10,7 @@ from scipy.fft import dctn, idctn
 import anabranch
 from anabranch.comm.compression import codec, room
 from anabranch.comm.simulated import SimulatedWorld
-from anabranch.data.dealing import arranged
-from anabranch.data.sharding import shard
+from anabranch.data.sharding import arranged, shard
 from anabranch.errors import UsageError
 from anabranch.models import mlp
 from anabranch.objectives import BackPropagation
@@ -34,7 +33,7 @@ from anabranch.strategies.decoupled_diloco import merged
 from anabranch.strategies.demo import Spectrum
 from anabranch.strategies.signsgd import majority
 from anabranch.testing import check_strategy
-from anabranch.testing.in_step import CHECKS
+from anabranch.testing.synchronous import CHECKS
 from anabranch.testing.tasks import classifier, make_shard, train
 
 RULE = Rule("sgd", 0.1, 0.5)

@@ -5,7 +5,7 @@ import itertools
 import pytest
 import torch
 
-from anabranch.strategies.batch.vectors import OrderedSum
+from anabranch.strategies.batch.shards import OrderedSum
 
 TERMS = [1e8, 1.0, -1e8, 1.0, 3.0]
 

@@ -1,6 +1,6 @@
 """Who gets which portion, on small batches worked out by hand."""
 
-from anabranch.strategies.portions import Portions
+from anabranch.strategies.batch.coordinator import Portions
 
 
 def taken(portions: Portions, *workers: str, now: float = 0.0) -> list[int | None]:

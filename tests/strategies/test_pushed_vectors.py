@@ -12,7 +12,7 @@ from anabranch.models import mlp
 from anabranch.objectives import BackPropagation
 from anabranch.seeding import generator
 from anabranch.strategies import Allreduce, Downpour, Hosting
-from anabranch.testing import in_step, own_pace
+from anabranch.testing import asynchronous, synchronous
 from anabranch.testing.tasks import CLASSES, FEATURES, classifier, pcd, quadratic, rbm, train
 
 TWO_SERVERS = Hosting("ranks", 2, "hashed")
@@ -32,7 +32,7 @@ STALE = [{"n_push": 3, "n_fetch": 2}, {"n_push": 2, "overlap": True}]
 )  # the server's weight cost is that of its own weights, so stale pushes of `rbm` differ
 def test_a_worker_pushes_the_same_to_a_server(objective, options):
     ways = [
-        weights(Downpour(own_pace.RULE, hosting=TWO_SERVERS, push=push, **options), 3, objective)
+        weights(Downpour(asynchronous.RULE, hosting=TWO_SERVERS, push=push, **options), 3, objective)
         for push in ("gradients", "vectors")
     ]
     for gradients, vectors in zip(*ways, strict=True):
@@ -41,9 +41,9 @@ def test_a_worker_pushes_the_same_to_a_server(objective, options):
 
 def test_a_gradient_is_clipped_before_it_is_pushed():
     """So a worker alone does what its rule would do by itself; and vectors are as long as the gradient."""
-    rule = replace(own_pace.RULE, clip_norm=0.05)
+    rule = replace(asynchronous.RULE, clip_norm=0.05)
     (expected,) = weights(Allreduce(rule), 1, classifier)
-    assert not torch.allclose(expected, weights(Allreduce(own_pace.RULE), 1, classifier)[0], atol=0.1)
+    assert not torch.allclose(expected, weights(Allreduce(asynchronous.RULE), 1, classifier)[0], atol=0.1)
     torch.testing.assert_close(weights(Downpour(rule), 1, classifier)[0], expected)
     ways = [
         weights(Downpour(rule, hosting=TWO_SERVERS, push=push), 3, classifier)[-1] for push in ("gradients", "vectors")
@@ -63,7 +63,7 @@ def test_a_push_has_the_bytes_of_the_papers_formula():
     """An RBM of 6 and 5 units, batches of 5: k (M + N) for each of two phases, and the 11 biases."""
     Watched.pushed.clear()
     for push in ("gradients", "vectors"):
-        train(Watched(own_pace.RULE, hosting=Hosting("ranks", 1), push=push), 2, rbm)
+        train(Watched(asynchronous.RULE, hosting=Hosting("ranks", 1), push=push), 2, rbm)
     assert Watched.pushed == [4 * (6 * 5 + 11), 4 * (2 * 5 * (6 + 5) + 11)]
 
 
@@ -71,7 +71,7 @@ def test_a_push_has_the_bytes_of_the_papers_formula():
 @pytest.mark.parametrize("workers", [2, 3])
 def test_ranks_in_step_find_the_same_mean(objective, workers):
     gradients, vectors = (
-        weights(Allreduce(in_step.RULE, push=push), workers, objective) for push in ("gradients", "vectors")
+        weights(Allreduce(synchronous.RULE, push=push), workers, objective) for push in ("gradients", "vectors")
     )
     torch.testing.assert_close(vectors[0], gradients[0], rtol=1e-4, atol=1e-5)
     assert all(torch.equal(other, vectors[0]) for other in vectors)
@@ -88,22 +88,24 @@ def drawn_back():
     return BackPropagation(network, loss=loss)
 
 
-@pytest.mark.parametrize("strategy", [Allreduce(in_step.RULE), Downpour(own_pace.RULE, hosting=TWO_SERVERS, n_push=3)])
+@pytest.mark.parametrize(
+    "strategy", [Allreduce(synchronous.RULE), Downpour(asynchronous.RULE, hosting=TWO_SERVERS, n_push=3)]
+)
 def test_a_penalty_that_comes_later_is_sent_too(strategy):
     gradients, vectors = (weights(replace(strategy, push=push), 4, drawn_back) for push in ("gradients", "vectors"))
     torch.testing.assert_close(vectors[-1], gradients[-1], rtol=1e-4, atol=1e-5)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("check", in_step.CHECKS)
+@pytest.mark.parametrize("check", synchronous.CHECKS)
 def test_in_step_they_keep_the_contract(check):
-    in_step.CHECKS[check](Allreduce(in_step.RULE, push="auto"))
+    synchronous.CHECKS[check](Allreduce(synchronous.RULE, push="auto"))
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("check", ["converges", "accounts", "repeats", "diverges"])
 def test_at_their_own_pace_they_keep_theirs(check):
-    own_pace.CHECKS[check](Downpour(own_pace.RULE, hosting=TWO_SERVERS, push="auto"))
+    asynchronous.CHECKS[check](Downpour(asynchronous.RULE, hosting=TWO_SERVERS, push="auto"))
 
 
 @pytest.mark.parametrize("strategy", [Allreduce(push="vectors"), Downpour(hosting=TWO_SERVERS, push="vectors")])

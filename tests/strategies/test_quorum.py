@@ -10,7 +10,7 @@ from torch import Tensor
 
 from anabranch.comm import SimulatedCommunicator, SimulatedWorld
 from anabranch.comm.base import Communicator
-from anabranch.comm.failures import Fate
+from anabranch.comm.costs import Fate
 from anabranch.errors import Interrupted, UsageError
 from anabranch.optim import Rule
 from anabranch.strategies import (
@@ -31,7 +31,7 @@ from anabranch.strategies.parameter_server import Add, Plan, Replica, asynchrono
 from anabranch.strategies.parameter_server.quorum import Quorum, pass_lengths
 from anabranch.strategies.parameter_server.tracker import Worker
 from anabranch.strategies.shard import SERVES
-from anabranch.testing.own_pace import CHECKS
+from anabranch.testing.asynchronous import CHECKS
 from anabranch.testing.tasks import Quadratic, TrafficJournal, make_shard, train
 from anabranch.types import Batch, Step
 

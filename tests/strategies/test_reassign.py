@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from torch import Tensor
 
 from anabranch.comm import SimulatedCommunicator, SimulatedWorld
-from anabranch.comm.failures import Fate
+from anabranch.comm.costs import Fate
 from anabranch.data import Examples, shard
 from anabranch.data.examples import Rows
 from anabranch.models import RBM

@@ -9,14 +9,14 @@ from torch import nn
 
 from anabranch.api.fit import fit
 from anabranch.comm import SimulatedCommunicator, SimulatedWorld
-from anabranch.comm.failures import Fate
+from anabranch.comm.costs import Fate
 from anabranch.errors import PeerLost, UsageError
 from anabranch.models import mlp
 from anabranch.objectives import Objective, back_propagation
 from anabranch.optim import Rule
 from anabranch.seeding import generator
 from anabranch.strategies import FixedEpochs, Hosting, Sandblaster, Strategy
-from anabranch.testing import own_pace
+from anabranch.testing import asynchronous
 from anabranch.testing.tasks import (
     CLASSES,
     FEATURES,
@@ -124,7 +124,7 @@ def test_at_the_minimum_it_ends() -> None:
 @pytest.mark.parametrize("check", ["repeats", "resumes"])
 def test_it_keeps_the_contract(check: str) -> None:
     for servers in (1, 2):
-        own_pace.CHECKS[check](Sandblaster(RULE, Hosting("ranks", servers), backups=0))
+        asynchronous.CHECKS[check](Sandblaster(RULE, Hosting("ranks", servers), backups=0))
 
 
 def test_a_penalty_is_that_of_minibatches_however_small_the_portions() -> None:

@@ -9,14 +9,13 @@ import torch
 from torch import Tensor
 
 from anabranch.comm import SimulatedCommunicator, SimulatedWorld
-from anabranch.comm.costs import Costs, Transfer, ZeroCosts
-from anabranch.comm.failures import Fate
+from anabranch.comm.costs import Costs, Fate, Transfer, ZeroCosts
 from anabranch.errors import Unsupported, UsageError
 from anabranch.objectives import Objective
 from anabranch.optim import Rule
 from anabranch.strategies import Downpour, FixedEpochs, Hosting, Task
 from anabranch.strategies.parameter_server import Replica
-from anabranch.testing import own_pace
+from anabranch.testing import asynchronous
 from anabranch.testing.tasks import Quadratic, TrafficJournal, classifier, make_shard, quadratic, rbm, train
 from anabranch.types import Batch, Step
 from anabranch.utils.notices import Notice
@@ -149,18 +148,18 @@ def test_where_one_dies_its_neighbours_go_on(who: int, dies: float) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("check", own_pace.CHECKS)
+@pytest.mark.parametrize("check", asynchronous.CHECKS)
 @pytest.mark.parametrize(
     "strategy",
     [
-        Downpour(own_pace.RULE, hosting=RANKS, workers_per_replica=2),
-        Downpour(own_pace.RULE, 2, 3, hosting=Hosting("ranks", 2, "hashed"), workers_per_replica=3),
+        Downpour(asynchronous.RULE, hosting=RANKS, workers_per_replica=2),
+        Downpour(asynchronous.RULE, 2, 3, hosting=Hosting("ranks", 2, "hashed"), workers_per_replica=3),
     ],
     ids=["two", "three"],
 )
 @pytest.mark.filterwarnings("ignore::anabranch.utils.notices.Notice")
 def test_the_contract_holds(strategy: Downpour, check: str) -> None:
-    own_pace.CHECKS[check](strategy)
+    asynchronous.CHECKS[check](strategy)
 
 
 class Nodes(ZeroCosts):

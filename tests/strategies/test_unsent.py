@@ -21,8 +21,7 @@ from anabranch.strategies import (
     Strategy,
     TaskState,
 )
-from anabranch.testing.checks import StoppingJournal
-from anabranch.testing.tasks import Quadratic, train
+from anabranch.testing.tasks import Quadratic, StoppingJournal, train
 from anabranch.types import Batch
 
 RULE, SLOPE = Rule("sgd", 0.5), torch.arange(1.0, 7)

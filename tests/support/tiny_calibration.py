@@ -1,7 +1,7 @@
 """Measurements for `anabranch calibrate` that take no time, and mean nothing."""
 
-from anabranch.simulation.calibration.grid import Grid, Shape
-from anabranch.simulation.calibration.program import Thoroughness
+from anabranch.simulation.calibration.compute import Grid, Shape
+from anabranch.simulation.calibration.measurements import Thoroughness
 
 TINY = Thoroughness(
     Grid(

@@ -10,10 +10,9 @@ from rich.console import Console
 
 from anabranch.experiments import catalogue
 from anabranch.experiments.cell import Cell, Outcome
-from anabranch.experiments.course import Course
 from anabranch.experiments.findings import Comparison, Entry, Findings, Line, Panel, Picture, whole
 from anabranch.experiments.paper import Repeats, Scope
-from anabranch.experiments.runner import Runner
+from anabranch.experiments.runner import Course, Runner
 from anabranch.objectives import Precision
 from anabranch.utils.signals import StopFlag
 

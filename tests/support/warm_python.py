@@ -39,7 +39,7 @@ esac
 @cache
 def python() -> str:
     """The program's path."""
-    from anabranch.experiments import processes
+    from anabranch.experiments import cell
 
     folder = Path(tempfile.mkdtemp(prefix="warm-python-"))
     place, mpirun = folder / "socket", Path(sys.executable).parent / "mpirun"
@@ -58,7 +58,7 @@ def python() -> str:
     assert process.stdout.readline() == b"ready\n"
     os.environ[PROGRAM_IS] = str(folder / "python")
     # Unless an experiment has begun already: its cells start ranks as always.
-    processes.PRELOADED = "warm_cells"
+    cell.PRELOADED = "warm_cells"
     os.environ["PYTHONPATH"] = os.pathsep.join([str(Path(__file__).parent), *os.environ.get("PYTHONPATH", "").split()])
     return os.environ[PROGRAM_IS]
 

@@ -14,7 +14,7 @@ from anabranch.strategies import Hosting, Strategy, Task
 from anabranch.strategies.parameter_server import WINDOW, Plan, Replica, asynchronous
 from anabranch.strategies.parameter_server.update import Add
 from anabranch.testing import BrokenContract, check_strategy
-from anabranch.testing.own_pace import RULE, hosted
+from anabranch.testing.asynchronous import RULE, hosted
 from anabranch.types import Step
 
 pytestmark = pytest.mark.slow

@@ -5,16 +5,16 @@ from unittest.mock import Mock
 
 import pytest
 
-from anabranch.training import contended
+from anabranch.training import backend
 
 
 @pytest.mark.parametrize(("threads", "share", "heard"), [(2, 0.5, True), (2, 0.1, False), (1, 0.5, False)])
 def test_who_shares_the_cores_is_told(threads: int, share: float, heard: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     looked, display = threading.Event(), Mock()
-    monkeypatch.setattr(contended, "_AFTER", 0.0)
-    monkeypatch.setattr(contended.LoadWatch, "share", lambda _: looked.set() or share)
+    monkeypatch.setattr(backend, "_AFTER", 0.0)
+    monkeypatch.setattr(backend.LoadWatch, "share", lambda _: looked.set() or share)
     monkeypatch.delenv("GOMP_SPINCOUNT")
-    with contended.warning_of_contention(threads, display):
+    with backend.warning_of_contention(threads, display):
         assert threads == 1 or looked.wait(10)
         for thread in threading.enumerate():
             if isinstance(thread, threading.Timer):
@@ -26,6 +26,6 @@ def test_who_shares_the_cores_is_told(threads: int, share: float, heard: bool, m
 
 def test_short_waits_need_no_word(monkeypatch: pytest.MonkeyPatch) -> None:
     watch = Mock()
-    monkeypatch.setattr(contended, "LoadWatch", watch)
-    with contended.warning_of_contention(2, Mock()):
+    monkeypatch.setattr(backend, "LoadWatch", watch)
+    with backend.warning_of_contention(2, Mock()):
         assert not watch.called

@@ -8,7 +8,7 @@ from torch import Tensor, nn
 
 from anabranch.data import Examples
 from anabranch.models.convolutional import Convolutional, lenet5, network
-from anabranch.training.features import MOST_LAYERS, MOST_MAPS, MOST_PIXELS, features
+from anabranch.training.gallery import MOST_LAYERS, MOST_MAPS, MOST_PIXELS, features
 
 ROWS = Examples(torch.arange(1.0, 19.0).view(2, 9))  # the first example is 1 to 9
 

@@ -14,7 +14,7 @@ from anabranch.data import Dataset, load
 from anabranch.experiments.report.layers import weights
 from anabranch.experiments.report.records import Run
 from anabranch.models import DBN
-from anabranch.objectives.evaluation.judgement import judge
+from anabranch.objectives.evaluation.classification import judge
 from anabranch.training.gallery import SHOWN, as_bytes, layer_images, limits, write_gallery
 
 

@@ -9,8 +9,8 @@ from torch import Tensor
 
 from anabranch.models import RBM
 from anabranch.objectives import ContrastiveDivergence, DenoisingAutoencoder, Objective, Precision
-from anabranch.training import limit
-from anabranch.training.limit import (
+from anabranch.training import roofline
+from anabranch.training.roofline import (
     Products,
     back_propagation,
     contrastive_divergence,
@@ -125,7 +125,7 @@ class Clock:
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
     found = Clock()
-    monkeypatch.setattr(limit, "perf_counter", found)
+    monkeypatch.setattr(roofline, "perf_counter", found)
     return found
 
 
@@ -147,7 +147,7 @@ def test_a_step_is_timed_as_a_whole(clock: Clock, monkeypatch: pytest.MonkeyPatc
         made.append(arguments)  # type: ignore[arg-type]
         return clock.passing(0.025)
 
-    monkeypatch.setattr(limit, "step", false_step)
+    monkeypatch.setattr(roofline, "step", false_step)
     products = contrastive_divergence(4, 3, 1)
     assert step_seconds(products, 10, "float32") == pytest.approx(0.025)
     assert made == [(products, 10, "float32")]

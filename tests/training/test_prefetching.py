@@ -9,11 +9,10 @@ from torch import Tensor
 
 from anabranch.comm import SimulatedCommunicator, SimulatedWorld
 from anabranch.comm.abilities import virtual_time
-from anabranch.comm.failures import Fate
+from anabranch.comm.costs import Fate
 from anabranch.errors import Interrupted, ReceiveTimeout
 from anabranch.strategies.shard import Shard
-from anabranch.training.data_servers import DataServer
-from anabranch.training.prefetching import AHEAD, Prefetched, Prefetcher
+from anabranch.training.data_servers import AHEAD, DataServer, Prefetched, Prefetcher
 from anabranch.types import Batch
 
 N, BATCH, EPOCHS = 40, 5, 2

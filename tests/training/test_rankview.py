@@ -8,8 +8,7 @@ from hypothesis import strategies as st
 from rich.console import Console
 
 from anabranch.strategies import EpochReport, Throughput
-from anabranch.training.progress import Bars, Plain
-from anabranch.training.rankview import LISTED, rank_lines
+from anabranch.training.progress import LISTED, Bars, Plain, rank_lines
 
 
 def test_four_ranks_by_hand() -> None:

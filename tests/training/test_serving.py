@@ -3,7 +3,7 @@
 import pytest
 
 from anabranch.comm import SimulatedCommunicator, SimulatedWorld
-from anabranch.strategies.parameter_server.probe import ProbeResult
+from anabranch.strategies.parameter_server.onesided import ProbeResult
 from anabranch.training import world
 from anabranch.training.config.schema import Config, ParallelOptions
 from anabranch.training.progress import Silence

@@ -9,13 +9,20 @@ from torch import nn
 from anabranch.data import Dataset, Examples
 from anabranch.models import DBN, mlp
 from anabranch.objectives import Precision
-from anabranch.training import speed
+from anabranch.training import roofline
 from anabranch.training.config.schema import Config, FineTuningOptions, ModelOptions, ParallelOptions, TrainingOptions
-from anabranch.training.limit import Products, back_propagation, contrastive_divergence, denoising
 from anabranch.training.progress import Silence
 from anabranch.training.resolve import resolve
+from anabranch.training.roofline import (
+    Products,
+    Work,
+    back_propagation,
+    contrastive_divergence,
+    denoising,
+    with_speeds,
+    works,
+)
 from anabranch.training.run import NO_OBJECTS, ResolvedRun, UserObjects
-from anabranch.training.speed import Work, with_speeds, works
 
 WORK = Work(contrastive_divergence(784, 500, 1), batch=125, processes=1)
 
@@ -29,14 +36,14 @@ def measured(monkeypatch: pytest.MonkeyPatch) -> list[tuple[Products, int, Preci
         asked.append((products, batch, precision))
         return 0.005
 
-    monkeypatch.setattr(speed, "step_seconds", step_seconds)
+    monkeypatch.setattr(roofline, "step_seconds", step_seconds)
     return asked
 
 
 def test_the_fraction_is_of_what_the_products_alone_would_allow(
     measured: list[tuple[Products, int, Precision]],
 ) -> None:
-    assert speed.speed(100_000, 5.0, WORK, "bf16-mixed") == {
+    assert roofline.speed(100_000, 5.0, WORK, "bf16-mixed") == {
         "samples_per_second": 20_000.0,
         "gflop_per_second": 78.4,  # 20,000 times five products of 2 · 784 · 500
         "limit_samples_per_second": 25_000.0,  # 125 in 5 ms
@@ -46,12 +53,12 @@ def test_the_fraction_is_of_what_the_products_alone_would_allow(
 
 
 def test_processes_have_a_limit_together() -> None:
-    found = speed.speed(100_000, 2.5, replace(WORK, processes=4), "float32")
+    found = roofline.speed(100_000, 2.5, replace(WORK, processes=4), "float32")
     assert (found["limit_samples_per_second"], found["fraction_of_limit"]) == (100_000.0, 0.4)
 
 
 def test_short_tasks_are_not_held_up(measured: list[tuple[Products, int, Precision]]) -> None:
-    found = speed.speed(5000, 0.5, WORK, "float32")
+    found = roofline.speed(5000, 0.5, WORK, "float32")
     assert (found["samples_per_second"], found["gflop_per_second"]) == (10_000.0, 39.2)
     assert found["limit_samples_per_second"] is found["fraction_of_limit"] is None
     assert measured == []
@@ -74,7 +81,7 @@ def test_tasks_without_known_work_have_samples_alone(measured: list[tuple[Produc
 
 
 def test_a_task_that_took_no_time_has_no_speed() -> None:
-    assert set(speed.speed(0, 0.0, WORK, "float32").values()) == {None}
+    assert set(roofline.speed(0, 0.0, WORK, "float32").values()) == {None}
 
 
 def run(

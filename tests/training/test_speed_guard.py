@@ -15,8 +15,8 @@ from anabranch.objectives import ContrastiveDivergence, Objective, back_propagat
 from anabranch.optim import Rule
 from anabranch.seeding import generator
 from anabranch.strategies import Averaging, FixedEpochs, Shard, Task
-from anabranch.training.limit import Products, contrastive_divergence, median_seconds, step
-from anabranch.training.limit import back_propagation as its_products
+from anabranch.training.roofline import Products, contrastive_divergence, median_seconds, step
+from anabranch.training.roofline import back_propagation as its_products
 
 BATCH, EXAMPLES, CLASSES = 125, 1250, 10
 SECONDS, TRIES = 0.5, 3

@@ -13,7 +13,7 @@ from types import SimpleNamespace
 import pytest
 from numba.core.caching import Cache
 
-from anabranch.cli.diagnostics import checks_mpi, look
+from anabranch.cli.diagnostics import checks, inspection
 from anabranch.cli.main import main
 from anabranch.errors import UsageError
 from anabranch.kernels.machine import machine
@@ -132,12 +132,12 @@ def test_kernels_run_where_their_cache_is_full(monkeypatch):
 
 def test_the_doctor_knows_old_slurm_and_debian(monkeypatch):
     said = SimpleNamespace(output="", complaints="srun: MPI types are...\nsrun: none\nsrun: pmix\n")
-    monkeypatch.setattr(look, "run_bounded", lambda *_: said)
-    assert look._srun_plugins() == ("none", "pmix")
+    monkeypatch.setattr(inspection, "run_bounded", lambda *_: said)
+    assert inspection._srun_plugins() == ("none", "pmix")
     library = Path("usr/lib/x86_64-linux-gnu/libmpi.so.40")
     library.parent.mkdir(parents=True)
     library.touch()
-    assert checks_mpi._beside(SimpleNamespace(path="usr/bin/mpirun")) == str(library)
+    assert checks._beside(SimpleNamespace(path="usr/bin/mpirun")) == str(library)
 
 
 @pytest.mark.processes

@@ -14,8 +14,7 @@ from anabranch.comm.simulated import SimulatedWorld
 from anabranch.comm.tensors import share_text
 from anabranch.errors import RunLost
 from anabranch.utils.cores import share_of_cores, useful_threads
-from anabranch.utils.launch import Ending, mpirun_command, run_local, supervise
-from anabranch.utils.reports import Report, tell_folder
+from anabranch.utils.launch import Ending, Report, mpirun_command, run_local, supervise, tell_folder
 
 
 def test_short_steps_get_one_thread_and_long_ones_all_cores(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from anabranch.utils.others import LoadWatch, disturbance
+from anabranch.utils.cores import LoadWatch, disturbance
 
 COMPUTE = "import time\nwhile time.process_time() < {}: pass"
 

@@ -7,7 +7,7 @@ from contextlib import ExitStack
 import pytest
 import torch
 
-from anabranch.utils.tf32 import allowing_tf32
+from anabranch.utils.torch_modes import allowing_tf32
 
 OLD = ["get_float32_matmul_precision()", "backends.cuda.matmul.allow_tf32", "backends.cudnn.allow_tf32"]
 NEW = [f"backends.{name}.fp32_precision" for name in ("cuda.matmul", "cudnn.conv", "cudnn.rnn", "mkldnn.matmul")]

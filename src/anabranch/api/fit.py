@@ -14,9 +14,9 @@ from anabranch.api.session import fitted
 from anabranch.api.strategy import StrategyLike, named_strategy
 from anabranch.data import Scale, Source
 from anabranch.data.formats.content import Header
+from anabranch.data.labels import Problem
 from anabranch.data.program.loader import batch_size_of
 from anabranch.data.scaling import Binary
-from anabranch.data.targets import Problem
 from anabranch.errors import speaking_python
 from anabranch.models import VisibleUnits
 from anabranch.models.parallel.plan import Cut

@@ -8,18 +8,21 @@ from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
 
+import numpy as np
+import torch
 from torch import nn
 from torch.utils.data import DataLoader, IterableDataset
 
 from anabranch.api.folder import Begun, as_begun, tell_spread_targets
 from anabranch.api.module import in_place, learner, replicas
 from anabranch.api.targets import aligned
-from anabranch.api.whole_numbers import are_quantities
 from anabranch.comm.base import Communicator
 from anabranch.comm.processes import PROCESSES
 from anabranch.comm.tensors import gather_all
 from anabranch.data import Dataset, Note, Source, as_dataset
 from anabranch.data.division import FindIds
+from anabranch.data.lazy.lazy_dataset import Columns, Unread
+from anabranch.data.magnitude import LEARNABLE
 from anabranch.data.program.loader import batch_size_of
 from anabranch.data.tensors import Array
 from anabranch.errors import UsageError, flag
@@ -38,12 +41,46 @@ from anabranch.training.config.settled import with_scale
 from anabranch.training.config.tables import updated, with_usual
 from anabranch.training.data import named_id_finder, tell_data, with_validation
 from anabranch.training.folder import RunFolder
-from anabranch.training.input_types import id_finder
+from anabranch.training.input_types import InputTrace, id_finder
 from anabranch.training.model_checks import as_taken, for_trials, try_out
 from anabranch.training.partitions import as_partition, check_partitioned, check_uncarried, pooled
 from anabranch.training.progress import Display
-from anabranch.training.resolve import resolve
+from anabranch.training.resolve import TAKING_ANY_SIZE, resolve
 from anabranch.training.run import ResolvedRun, UserObjects
+from anabranch.types import Batch
+from anabranch.utils.notices import notice
+
+# Whole numbers that a program gives to its own module: names of things, as an embedding takes them, or quantities.
+
+
+_ROWS = 100  # looked at
+
+
+def are_quantities(module: nn.Module, x: Array, batch_size: int | None = None) -> bool:
+    """Whether `x` [n, …] are to be scaled to [0, 1] for `module`, which would hardly learn from them as they are.
+
+    It does not, if it makes whole numbers of what it is given, for then they name things; nor if it learns from numbers
+    of any size. A notice says that they are.
+    """
+    if any(isinstance(part, TAKING_ANY_SIZE) for part in module.modules()):
+        return False
+    rows = np.linspace(0, len(x) - 1, min(_ROWS, len(x))).astype(np.int64)
+    if isinstance(x, Unread) and not isinstance(x.source, Columns):
+        return False  # whose examples are asked for anew, and may have any values
+    some = x.source.read(rows, 0).places[0] if isinstance(x, Unread) else x[rows]
+    if not some.size or some.min() < 0 or float(np.square(some, dtype=np.float64).mean()) <= LEARNABLE**2:
+        return False
+    parameter = next(module.parameters(), torch.empty(0))
+    batch = torch.from_numpy(some[:2].astype(np.float64)).to(parameter)
+    trace = InputTrace(module, Batch(batch), batch_size)
+    if trace.failed or trace.made_integers or trace.uses_ids:
+        return False
+    notice(
+        f"the data are integers as large as {some.max():,}, from which a network hardly learns: they are "
+        "scaled to [0, 1], and so must be what you give to the trained module; scale='none' leaves them as they "
+        "are."
+    )
+    return True
 
 
 @dataclass(frozen=True)

@@ -27,7 +27,7 @@ from anabranch.objectives import Loss, Objective, Precision, back_propagation
 from anabranch.objectives.layerwise import contrastive_divergence
 from anabranch.objectives.numerics import Numerics
 from anabranch.strategies import FixedEpochs, Monitor, Shard, Stopping, Task
-from anabranch.training.config.steps import fitting_batch
+from anabranch.training.config.defaults import fitting_batch
 from anabranch.training.input_types import id_finder
 from anabranch.training.model_checks import try_out
 from anabranch.training.plans import TRAINING

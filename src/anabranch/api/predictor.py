@@ -1,10 +1,13 @@
 """A trained model at work on rows as their owner has them: of a run's folder, or of what `fit` has returned."""
 
+import csv
+import io
 import os
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
+from functools import cache
 from pathlib import Path
-from typing import Any, Self
+from typing import Any, Self, TextIO
 
 import numpy as np
 import torch
@@ -18,14 +21,17 @@ from anabranch.data.examples import check_finite
 from anabranch.data.formats.content import Content, Schema
 from anabranch.data.new_rows import in_parts
 from anabranch.data.pictures import check_taken
-from anabranch.data.tensors import Array, feature_tensor, image_of
+from anabranch.data.tensors import Array, Origin, feature_tensor, image_of
 from anabranch.errors import UsageError, speaking_python
 from anabranch.models import DBN
-from anabranch.models.modes import eval_mode
-from anabranch.objectives.evaluation.batches import evaluation_batches
+from anabranch.models.modes import eval_mode, evaluating
+from anabranch.objectives import Outputs
+from anabranch.objectives.evaluation.measures import evaluation_batches
 from anabranch.training.config.schema import Config
 from anabranch.training.model_checks import shape_taken
 from anabranch.training.plans import evaluation_batch_size
+from anabranch.types import Batch
+from anabranch.utils.formatting import cell
 from anabranch.utils.notices import notice
 from anabranch.utils.torch_modes import default_modes, with_default_modes
 
@@ -192,3 +198,80 @@ def _typed(names: list[str]) -> Array:
     if set(names) <= {"False", "True"}:
         return np.array([name == "True" for name in names])
     return np.array(names).astype(np.int64 if all(name.removeprefix("-").isdecimal() for name in names) else np.str_)
+
+
+HEADS = ("row", "class", "probability")
+MOST_CLASSES = 1000  # whose probabilities are all written
+
+
+def write_predictions(predictor: Predictor, data: str, file: TextIO) -> int:
+    """Write a line of CSV for each row of `data`, part by part; how many there were."""
+    count, labelled = 0, False
+    for content, found in predictor.parts(data):
+        assert content.origin is not None
+        labelled = labelled if count else content.y is not None
+        columns = {str(content.origin.kind): _texts(content.origin.places)}
+        if labelled:
+            columns["label"] = _texts(np.full(len(found), "") if content.y is None else content.y)
+        if predictor.classifies:
+            names = predictor.class_names(found.shape[1])
+            columns["class"] = "%s", np.array(list(map(cell, names)), object)[found.argmax(1)].tolist()
+            columns["probability"] = "%.6f", found.max(1).tolist()
+            for name, chances in zip(names, found.T, strict=True) if len(names) <= MOST_CLASSES else ():
+                columns[f"probability of {name}" if name in columns else name] = "%.6f", chances.tolist()
+        else:
+            kind, form = ("unit", "%.9g") if isinstance(predictor.model, DBN) else ("prediction", "%.15g")
+            for number, values in enumerate(found.T, 1):
+                columns[f"{kind} {number}" if found.shape[1] > 1 else kind] = form, values.tolist()
+        if not count:
+            file.write(",".join(map(cell, columns)) + "\n")
+        forms, cells = zip(*columns.values(), strict=True)
+        line = ",".join(forms) + "\n"  # several times as fast as a writer of CSV, which looks at every cell
+        file.write("".join([line % row for row in zip(*cells, strict=True)]))
+        count += len(found)
+    return count
+
+
+def _texts(values: Array) -> tuple[str, list[Any]]:
+    return "%s", values.tolist() if values.dtype.kind in "biuf" else list(map(cache(cell), map(str, values.tolist())))
+
+
+@torch.no_grad()
+def predictions(
+    network: nn.Module,
+    batches: Iterable[Batch],
+    names: Sequence[str],
+    outputs: Outputs,
+    origin: Origin | None = None,
+) -> str:
+    """A line of CSV for each example: its row, counted from 0, its likeliest class, and that class's probability.
+
+    Behind these are where it is stored and its own class, as far as they are known, and the probability of each class,
+    unless there are more than `MOST_CLASSES`.
+
+    Args:
+        network: [batch, features] to logits [batch, classes].
+        batches: examples, with labels or without.
+        names: of the classes.
+        outputs: what the logits are of.
+        origin: of the examples.
+    """
+    text, row = io.StringIO(), 0
+    table = csv.writer(text, lineterminator="\n")
+    every = names if len(names) <= MOST_CLASSES else ()
+    places = [] if origin is None else origin.places.tolist()
+    with evaluating(network):
+        for batch in batches:
+            if not row:
+                known = [*([origin.kind] if origin else []), *(["label"] if batch.y is not None else [])]
+                heads = [*HEADS, *known]
+                table.writerow([*heads, *(f"probability of {name}" if name in heads else name for name in every)])
+            logits = network(batch.x).double()
+            chances = logits.softmax(1) if outputs == "softmax" else logits.sigmoid()
+            labels = [] if batch.y is None else batch.y.tolist()
+            for at, (number, each) in enumerate(zip(chances.argmax(1).tolist(), chances.tolist(), strict=True)):
+                known = [*places[row : row + 1], *(names[label] for label in labels[at : at + 1])]
+                written = (f"{chance:.6f}" for chance in each[: len(every)])
+                table.writerow((row, names[number], f"{each[number]:.6f}", *known, *written))
+                row += 1
+    return text.getvalue()

@@ -17,7 +17,7 @@ from anabranch.api.module import share_module, trained_model
 from anabranch.api.predictor import Predictor
 from anabranch.api.result import Fit, History, fit_of
 from anabranch.comm.base import Communicator
-from anabranch.comm.carried import carried_by
+from anabranch.comm.multiplexed import carried_by
 from anabranch.comm.processes import PROCESSES, joined
 from anabranch.comm.tensors import gather_all, share_text
 from anabranch.data import Preparation, Scaling
@@ -26,8 +26,7 @@ from anabranch.errors import UsageError
 from anabranch.models import DBN
 from anabranch.objectives.sharing import share_module_tensors
 from anabranch.simulation.cluster import Cluster
-from anabranch.simulation.plan import make_stage, unpriced
-from anabranch.simulation.stage import Stage
+from anabranch.simulation.stage import Stage, make_stage, unpriced
 from anabranch.training.backend import drive, set_up
 from anabranch.training.checkpoint import load_world
 from anabranch.training.config.schema import Config

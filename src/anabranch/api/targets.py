@@ -11,7 +11,7 @@ from torch.utils._pytree import tree_leaves, tree_map_only
 
 from anabranch.data import Dataset, Examples
 from anabranch.data.lazy.lazy_dataset import Asked
-from anabranch.data.transfer import moved
+from anabranch.data.tensors import moved
 from anabranch.errors import UsageError
 from anabranch.objectives import Loss
 from anabranch.objectives.numerics import Numerics

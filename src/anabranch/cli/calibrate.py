@@ -17,24 +17,28 @@ from anabranch.comm.simulated import SimulatedWorld
 from anabranch.comm.tensors import share_text
 from anabranch.errors import UsageError
 from anabranch.objectives import Precision
-from anabranch.simulation.calibration.assemble import Computing, cluster
-from anabranch.simulation.calibration.augmentation import augmentation_speed
-from anabranch.simulation.calibration.contention import while_others_rest
+from anabranch.simulation.calibration.communication import add_bandwidth, while_others_rest
+from anabranch.simulation.calibration.compute import augmentation_speed
 from anabranch.simulation.calibration.fit import fit
-from anabranch.simulation.calibration.links import add_bandwidth
-from anabranch.simulation.calibration.measurements import Measurements
-from anabranch.simulation.calibration.program import COARSE, THOROUGH, Say, Thoroughness, computing, talking
-from anabranch.simulation.calibration.report import about, sentences
+from anabranch.simulation.calibration.measurements import (
+    COARSE,
+    THOROUGH,
+    Measurements,
+    Say,
+    Thoroughness,
+    computing,
+    talking,
+)
+from anabranch.simulation.calibration.report import Computing, about, cluster, sentences
 from anabranch.simulation.cluster import load_cluster, to_toml
 from anabranch.training.device import measured_rates
 from anabranch.training.progress import Silence, make_display
 from anabranch.training.resolve import make_ready
-from anabranch.utils.cores import cores
+from anabranch.utils.cores import LoadWatch, cores, disturbance
 from anabranch.utils.files import make_writable_folder, write_text
 from anabranch.utils.formatting import quoted
 from anabranch.utils.launch import NOTHING_KEPT, find_mpirun, run_mpirun
 from anabranch.utils.launch_info import own_rank, started_ranks
-from anabranch.utils.others import LoadWatch, disturbance
 
 DESCRIPTION = """\
 Measure how fast this machine trains and how fast its ranks talk, and write that as a cluster file for

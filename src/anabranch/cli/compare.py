@@ -20,21 +20,27 @@ from anabranch.cli.study import time_alone
 from anabranch.data import TODAY, Dataset, Rules
 from anabranch.errors import CheckpointError, Interrupted, UsageError, unknown_name
 from anabranch.experiments.cell import Cell, Outcome, finished
-from anabranch.experiments.comparison.cells import check_own, final_cell, shared_words, tuning_cell
 from anabranch.experiments.comparison.ranking import answer
-from anabranch.experiments.comparison.result import Comparison
+from anabranch.experiments.comparison.result import Comparison, by_time
 from anabranch.experiments.comparison.study import Study, compare
 from anabranch.experiments.comparison.tables import Sheet, all_sheets, so_far
-from anabranch.experiments.comparison.terms import Contender, Equal, Terms, contenders
-from anabranch.experiments.comparison.timing import by_time
+from anabranch.experiments.comparison.terms import (
+    Contender,
+    Equal,
+    Terms,
+    check_own,
+    contenders,
+    final_cell,
+    shared_words,
+    tuning_cell,
+)
 from anabranch.experiments.comparison.writing import notes, write
-from anabranch.experiments.course import Course, Pace
-from anabranch.experiments.runner import Runner
+from anabranch.experiments.runner import Course, Pace, Runner
 from anabranch.simulation.cluster import load_cluster
 from anabranch.simulation.cluster.tables import tables
 from anabranch.simulation.cluster.toml import from_tables, is_same
-from anabranch.simulation.plan import make_stage, unpriced
-from anabranch.simulation.relative import Row, unused_network
+from anabranch.simulation.stage import make_stage, unpriced
+from anabranch.simulation.sweep import Row, unused_network
 from anabranch.training.config.checks import check_before_launch
 from anabranch.training.config.schema import GROUP_OF, Config, RunOptions, Steps
 from anabranch.training.config.tables import stored_config, updated

@@ -10,8 +10,9 @@ from rich.console import Console
 from rich.text import Text
 
 from anabranch import __version__
-from anabranch.cli.diagnostics.checklist import STATES, conclusion, findings, lines, self_test_findings
-from anabranch.cli.diagnostics.look import (
+from anabranch.cli.diagnostics.checks import STATES, conclusion, findings, lines, self_test_findings
+from anabranch.cli.diagnostics.facts import Finding, SelfTest, Sight
+from anabranch.cli.diagnostics.inspection import (
     look_around,
     look_at_compiled,
     look_at_cores,
@@ -21,7 +22,6 @@ from anabranch.cli.diagnostics.look import (
     look_at_torch,
 )
 from anabranch.cli.diagnostics.selftest import self_test
-from anabranch.cli.diagnostics.sights import Finding, SelfTest, Sight
 from anabranch.errors import UsageError
 from anabranch.utils.files import make_folder, write_json
 from anabranch.utils.formatting import visible

@@ -19,11 +19,10 @@ from typing import TextIO
 
 from anabranch import __version__
 from anabranch.errors import AnabranchError, Interrupted, PeerLost, RunLost, UsageError, unknown_name
-from anabranch.utils.launch import AT_ONCE, NOTHING_KEPT
+from anabranch.utils.launch import AT_ONCE, NOTHING_KEPT, Report
 from anabranch.utils.launch_info import IN_ONE_PROCESS, leave_step, on_its_own, own_rank, started_ranks, torch_ranks
 from anabranch.utils.notices import Notice
 from anabranch.utils.output import silence_stdout, spell_strange_letters
-from anabranch.utils.reports import Report
 
 REPEAT_SECONDS = 0.5
 COMMANDS = (

@@ -11,8 +11,7 @@ from typing import Annotated
 import tyro
 
 from anabranch.api.loading import read_trained
-from anabranch.api.predicting import write_predictions
-from anabranch.api.predictor import Predictor
+from anabranch.api.predictor import Predictor, write_predictions
 from anabranch.cli.finished import alone, check_spared, use_threads
 from anabranch.training.progress import make_display
 from anabranch.utils.files import make_folder, replacing

@@ -16,12 +16,10 @@ from anabranch.cli.pages import text_table, write_page
 from anabranch.errors import AnabranchError, Interrupted, UsageError, unknown_name
 from anabranch.experiments.catalogue import PAPERS
 from anabranch.experiments.cell import Cell, Outcome, finished
-from anabranch.experiments.course import Course
-from anabranch.experiments.decisions import World, why_unmeasured, with_dtype
 from anabranch.experiments.findings import TEXTS, Comparison, Findings, Known, answer
-from anabranch.experiments.paper import AS_EVER, Paper, Scope
+from anabranch.experiments.paper import AS_EVER, Paper, Scope, World, why_unmeasured, with_dtype
 from anabranch.experiments.results import has_whole_results, left_out, write_results
-from anabranch.experiments.runner import Runner
+from anabranch.experiments.runner import Course, Runner
 from anabranch.training.config.schema import Arithmetic
 from anabranch.training.folder import RunFolder
 from anabranch.utils.cores import cores

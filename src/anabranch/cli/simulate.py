@@ -17,15 +17,23 @@ from anabranch.cli.study import SweepResult, learn, time_alone
 from anabranch.comm.ledger import Ledger
 from anabranch.data import Dataset
 from anabranch.errors import CheckpointError, Interrupted, UsageError, flag
-from anabranch.experiments.course import Pace
 from anabranch.experiments.report.wanted import wanted
+from anabranch.experiments.runner import Pace
 from anabranch.simulation.cluster import Cluster, load_cluster, to_toml
 from anabranch.simulation.cluster.toml import is_kept
 from anabranch.simulation.pictures import draw_sweep, draw_timeline
-from anabranch.simulation.plan import make_stage, undisturbing, unpriced
-from anabranch.simulation.relative import Row, place, relative, unused_network
-from anabranch.simulation.stage import Stage
-from anabranch.simulation.sweep import answer, learning_table, parse_counts, timing_table, traced_count
+from anabranch.simulation.stage import Stage, make_stage, undisturbing, unpriced
+from anabranch.simulation.sweep import (
+    Row,
+    answer,
+    learning_table,
+    parse_counts,
+    place,
+    relative,
+    timing_table,
+    traced_count,
+    unused_network,
+)
 from anabranch.simulation.timing import timed_tasks
 from anabranch.simulation.trace import write_trace
 from anabranch.training.config.checks import check_before_launch

@@ -18,10 +18,9 @@ from anabranch.experiments.report.wanted import wanted
 from anabranch.models.parallel.plan import Cut, plan
 from anabranch.objectives import Precision
 from anabranch.simulation.cluster import Placement, load_cluster, to_toml
-from anabranch.simulation.outline import outline, parse_memory
 from anabranch.simulation.pictures import draw_parts, draw_timeline
 from anabranch.simulation.planner import Choice, Job, Way, choose, describe_choice
-from anabranch.simulation.replica import Sharing, StepTime, step_time
+from anabranch.simulation.replica import Sharing, StepTime, outline, parse_memory, step_time
 from anabranch.simulation.shares import rank_row, table, way_row
 from anabranch.simulation.sweep import parse_counts
 from anabranch.simulation.trace import write_trace

@@ -8,9 +8,9 @@ from pathlib import Path
 from anabranch.cli.train import run_folder
 from anabranch.comm.ledger import Ledger
 from anabranch.errors import CheckpointError, Interrupted, PeerLost
-from anabranch.simulation.relative import FINISHED, Row
 from anabranch.simulation.rows import learning_row, seconds_to_target, timing_row
 from anabranch.simulation.stage import Stage
+from anabranch.simulation.sweep import FINISHED, Row
 from anabranch.simulation.timing import Timing, timed_tasks
 from anabranch.training.backend import drive, first_result
 from anabranch.training.checkpoint import load_world

@@ -1,6 +1,8 @@
 """`anabranch train`: one run, in one process, in a simulated world, or on ranks of MPI or torch.distributed."""
 
 import shlex
+import sys
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from functools import partial
@@ -9,7 +11,6 @@ from typing import Any
 
 from anabranch.cli.options import TrainArguments, as_config, parse
 from anabranch.cli.pages import write_page
-from anabranch.cli.restarting import check_restarts, restarting
 from anabranch.cli.sharing import for_ranks, is_open, shared_out
 from anabranch.comm.base import Communicator
 from anabranch.comm.processes import PROCESSES, processes
@@ -32,11 +33,12 @@ from anabranch.training.summary import answer, sentences
 from anabranch.training.whereabouts import check_there
 from anabranch.training.world import own_cores, with_world
 from anabranch.utils.formatting import quoted
-from anabranch.utils.launch import has_mpirun, run_local, run_mpirun
+from anabranch.utils.launch import Report, has_mpirun, run_local, run_mpirun, tell_folder
 from anabranch.utils.launch_info import (
     announced_ranks,
     idle_tasks,
     joinable_ranks,
+    launched,
     may_be_restarted,
     own_rank,
     refuse_torchrun,
@@ -45,9 +47,63 @@ from anabranch.utils.launch_info import (
     torch_ranks,
 )
 from anabranch.utils.notices import notice
-from anabranch.utils.reports import Report, tell_folder
 from anabranch.utils.signals import how_to_stop
 from anabranch.utils.watchdog import watched
+
+
+def restarting(
+    start: Callable[[Sequence[str]], int], words: Sequence[str], most: int, resumed: str | None = None
+) -> int:
+    """What `start` returns of a command's `words`; a run that has lost a process is resumed, at most so many times.
+
+    Args:
+        start: starts the ranks, by the words of a command.
+        words: of the first.
+        most: restarts.
+        resumed: the folder of the run that these words go on with, if they do.
+
+    Raises:
+        RunLost: once more, or always the same before the next checkpoint.
+    """
+    failures = Counter[object]()
+    for number in range(1, most + 1):
+        try:
+            return start(words)
+        except RunLost as lost:
+            folder = resumed or lost.folder
+            saved = folder is not None and numbered(RunFolder(Path(folder)).checkpoints)
+            failures[how := (lost.lost, saved[-1] if saved else None)] += 1
+            if failures[how] > 2:
+                print(
+                    f"anabranch: {lost.lost} is lost a third time at the same place: no more restarts", file=sys.stderr
+                )
+                raise
+            begin = "from the last checkpoint" if saved else "from the beginning"
+            print(f"anabranch: {lost.lost} is lost: restart {number} of {most}, {begin}", file=sys.stderr)
+            if lost.folder is not None and resumed is None:
+                # All options are in the folder. Where a run was resumed the command alone may have them, its world too.
+                words = ["train", "--resume", lost.folder]
+    return start(words)
+
+
+def check_restarts(most: int, *, starting: bool) -> None:
+    """Refuse to restart what this command has not started.
+
+    Args:
+        most: restarts that were asked for.
+        starting: whether it starts ranks.
+
+    Raises:
+        UsageError: it does not, or the number is none.
+    """
+    if most < 0:
+        raise UsageError(f"a run cannot be restarted {most} times: use --max-restarts 0 or more.")
+    if most and not starting and not launched():
+        raise UsageError(
+            "--max-restarts is for ranks that this command starts, as with --workers 4 --world mpi, and here it starts "
+            "none: leave it out; a run that was killed goes on with --resume."
+        )
+
 
 SURVIVING_RESTARTS = 3  # for deaths that the others cannot outlive: at the start, or on another MPI
 DESCRIPTION = "Train a model and evaluate it. These are all options."

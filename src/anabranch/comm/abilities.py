@@ -18,7 +18,7 @@ from typing import NamedTuple, NoReturn, Protocol, cast
 from torch import Tensor
 
 from anabranch.comm.base import Communicator, Feature
-from anabranch.comm.failures import RankDied
+from anabranch.comm.costs import RankDied
 from anabranch.comm.ledger import Account
 
 

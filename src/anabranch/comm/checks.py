@@ -1,11 +1,12 @@
-"""What every world demands of its arguments, so that a program that runs in one runs in all."""
+"""Argument checks and record encoding that all communicators share."""
 
+import json
 import math
 
 import torch
 from torch import Tensor
 
-from anabranch.comm.base import Op
+from anabranch.comm.base import Json, Op
 from anabranch.errors import CommunicationError, ReceiveTimeout, Unsupported, UsageError
 
 OPS = ("sum", "mean", "max", "min")
@@ -180,3 +181,23 @@ def check_counter(local: Tensor, owner: int, index: int, length: int) -> None:
         raise UsageError(f"fetch_add needs an int64 window, not {dtype_name(local)}: open one for the counters.")
     if not 0 <= index < length:
         raise UsageError(f"fetch_add of element {index} is outside of rank {owner}'s window of {length}.")
+
+
+def encode(record: Json) -> bytes:
+    """`record` as UTF-8 JSON.
+
+    Raises:
+        UsageError: `record` holds something that JSON cannot.
+    """
+    try:
+        return json.dumps(record).encode()
+    except (TypeError, ValueError) as error:
+        raise UsageError(
+            f"gather cannot send this record ({error}): use dicts, lists, strings, numbers and None."
+        ) from None
+
+
+def decode(data: bytes | bytearray | memoryview) -> Json:
+    """The record that `encode` was given; tuples have become lists."""
+    record: Json = json.loads(bytes(data))
+    return record

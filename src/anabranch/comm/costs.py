@@ -1,6 +1,8 @@
-"""What communication costs in virtual time: the price list of a simulated world. Without one it costs nothing."""
+"""Inputs of a simulation: the cost of communication in virtual time, and scheduled rank failures."""
 
+import math
 from collections.abc import Sequence
+from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
 
@@ -67,3 +69,21 @@ class ZeroCosts:
     def same_node(self, one: int, other: int) -> bool:  # noqa: ARG002
         """There is one node."""
         return True
+
+
+class RankDied(BaseException):
+    """Raised inside a simulated rank's program, this kills that rank alone: the others meet `PeerLost`.
+
+    It stands for SIGKILL, so it is no `Exception`: a strategy's own `except Exception` must not survive it.
+    """
+
+
+@dataclass(frozen=True)
+class Fate:
+    """When a rank's process stops for ever, by dying or hanging, and when the others can know of it, in seconds.
+
+    Until `noticed` they wait for it in vain; then they meet `PeerLost`. Infinity: never.
+    """
+
+    stops: float = math.inf
+    noticed: float = math.inf

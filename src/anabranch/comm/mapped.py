@@ -16,7 +16,7 @@ from torch import Tensor
 from anabranch.comm.base import Communicator
 from anabranch.comm.checks import describe
 from anabranch.errors import CommunicationError
-from anabranch.utils.shared_memory import DEV_SHM, MPI_BYTES_PER_RANK, get_free_bytes, reserve_space
+from anabranch.utils.files import DEV_SHM, MPI_BYTES_PER_RANK, get_free_bytes, reserve_space
 
 _BOOT = Path("/proc/sys/kernel/random/boot_id")
 _WIDTH = 256  # bytes for a path, and for the words that describe a tensor

@@ -8,7 +8,7 @@ from typing import Self
 
 from torch import Tensor
 
-from anabranch.comm import abilities, records
+from anabranch.comm import abilities, checks
 from anabranch.comm.abilities import Spent, VirtualTime
 from anabranch.comm.base import Communicator, Feature, Json, Op, Request, Window
 
@@ -156,7 +156,7 @@ class Counting(Around):
 
     def gather(self, record: Json, root: int = 0) -> list[Json] | None:
         """See `Communicator.gather`."""
-        self._count("gather", len(records.encode(record)))
+        self._count("gather", len(checks.encode(record)))
         return super().gather(record, root)
 
     @property

@@ -10,8 +10,8 @@ from anabranch.data.division import Division, watched
 from anabranch.data.examples import Examples, in_memory
 from anabranch.data.formats.catalogue import FORMATS
 from anabranch.data.preparation import Note, Preparation
-from anabranch.data.program.given import Source, as_dataset
-from anabranch.data.program.torch_dataset import from_torch
+from anabranch.data.program.in_memory import Source, as_dataset
+from anabranch.data.program.loader import from_torch
 from anabranch.data.scaling import Scale, Scaling, fit
 from anabranch.data.sharding import (
     check_sharding,

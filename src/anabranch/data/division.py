@@ -10,16 +10,14 @@ from torch import Tensor
 from anabranch.data.checks import check_part
 from anabranch.data.dataset import Dataset
 from anabranch.data.encoding import Encoding, described, encoded, fit_encoding
-from anabranch.data.examples import Examples
-from anabranch.data.ids import IdType
+from anabranch.data.examples import Examples, IdType
 from anabranch.data.labels import check_classes, check_number, named, numbers
 from anabranch.data.lazy.lazy_dataset import Asked
-from anabranch.data.origin import indices
 from anabranch.data.parts import Parts
 from anabranch.data.preparation import Preparation
 from anabranch.data.ranges import Kind
 from anabranch.data.scaling import Binary, Scale, Scaling, check_unscaled, fit, keep_ids
-from anabranch.data.tensors import ImageShape
+from anabranch.data.tensors import ImageShape, indices
 from anabranch.errors import DataError, UsageError, flag
 from anabranch.seeding import generator
 from anabranch.utils.formatting import counted

@@ -11,9 +11,9 @@ from anabranch.data.formats.catalogue import NAMED, OF_TEXT, content_of, ending
 from anabranch.data.formats.content import Content, Header, Schema
 from anabranch.data.formats.pictures.picture_names import is_picture
 from anabranch.data.lazy.samples import array_of
-from anabranch.data.origin import Origin
 from anabranch.data.program.frames import frame_content, is_frame
 from anabranch.data.sources import SOURCES, existing
+from anabranch.data.tensors import Origin
 from anabranch.errors import DataError, UsageError
 
 _VALUES = 1 << 22  # of a part

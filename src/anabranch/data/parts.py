@@ -9,11 +9,10 @@ import torch
 from anabranch.data.encoding import Words
 from anabranch.data.examples import FLOAT32_LIMIT_BYTES, Examples
 from anabranch.data.formats.content import Content
-from anabranch.data.labels import known, number, plain
+from anabranch.data.labels import Problem, is_regression, known, number, plain, weight_tensor
 from anabranch.data.lazy.lazy_dataset import Unread
 from anabranch.data.ranges import Kind, Ranges, kind_of, ranges
 from anabranch.data.scaling import BRIGHT
-from anabranch.data.targets import Problem, is_regression, weight_tensor
 from anabranch.data.tensors import (
     Array,
     ImageShape,

@@ -17,8 +17,7 @@ from typing import Any, Literal
 import torch
 from torch import Tensor
 
-from anabranch.data.examples import Examples, in_memory
-from anabranch.data.ids import IdType
+from anabranch.data.examples import Examples, IdType, in_memory
 from anabranch.data.ranges import Kind, Ranges, ranges, stored
 from anabranch.errors import UsageError, flag, unknown_name
 from anabranch.seeding import generator

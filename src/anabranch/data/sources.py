@@ -11,19 +11,18 @@ from typing import Literal
 import numpy as np
 import torch
 
-from anabranch.data.coursera import coursera_digits
 from anabranch.data.dataset import Dataset
 from anabranch.data.division import Division, FindIds, assemble, divide
+from anabranch.data.downloads import coursera_digits, mnist_folder
 from anabranch.data.formats.arrays.stored import NO_MEMORY
 from anabranch.data.formats.catalogue import FORMATS, NAMED, content_of, ending
 from anabranch.data.formats.content import Content, Header, Schema, read_earlier
 from anabranch.data.formats.pictures.idx import read_idx_folder
 from anabranch.data.former import ENDINGS, read_formerly
-from anabranch.data.mnist import mnist_folder
+from anabranch.data.labels import Problem
 from anabranch.data.parts import Parts, as_stored, from_arrays, from_content
 from anabranch.data.preparation import Preparation
 from anabranch.data.scaling import Binary, Scale
-from anabranch.data.targets import Problem
 from anabranch.data.tensors import Array
 from anabranch.errors import UsageError, flag, unknown_name
 from anabranch.utils.formatting import quoted

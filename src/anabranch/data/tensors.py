@@ -1,6 +1,7 @@
 """Arrays as they come from files, turned into tensors of features [n, features] and labels [n]."""
 
-from typing import Any
+from dataclasses import dataclass, replace
+from typing import Any, Literal
 
 import numpy as np
 import numpy.typing as npt
@@ -8,6 +9,7 @@ import torch
 from torch import Tensor
 
 from anabranch.errors import DataError, flag
+from anabranch.types import Batch
 
 Array = npt.NDArray[Any]
 ImageShape = tuple[int, int] | None
@@ -101,3 +103,44 @@ def _tensor(array: Array, what: str) -> Tensor:
     # torch warns about memory that it may not write to, and refuses negative strides.
     usable = np.require(native, requirements=["C", "W"])
     return torch.from_numpy(usable)
+
+
+def sent(x: Tensor, device: torch.device) -> Tensor:
+    """`x` on `device`. A GPU reads it from pinned memory while this process goes on: nobody waits for the copy."""
+    if device.type != "cuda" or x.device.type != "cpu":
+        return x.to(device)
+    return x.pin_memory().to(device, non_blocking=True)
+
+
+def moved(batch: Batch, device: torch.device) -> Batch:
+    """The same examples on `device`."""
+    if batch.x.device.type == device.type:
+        return batch
+    inputs = batch.inputs
+    if inputs is not None:
+        places, names = inputs
+        inputs = tuple(sent(x, device) for x in places), {name: sent(x, device) for name, x in names.items()}
+    first = sent(batch.x, device) if inputs is None else next(iter((*inputs[0], *inputs[1].values())))
+    return Batch(first, None if batch.y is None else sent(batch.y, device), inputs)
+
+
+@dataclass(frozen=True, eq=False)
+class Origin:
+    """Of some examples.
+
+    Attributes:
+        kind: what tells one from another: its file, its line in a table, or its index in an array, from 0.
+        places: [n], these.
+    """
+
+    kind: Literal["file", "line", "index"]
+    places: Array
+
+    def select(self, rows: Tensor) -> "Origin":
+        """That of the examples at `rows`."""
+        return replace(self, places=self.places[rows.numpy()])
+
+
+def indices(n: int) -> Origin:
+    """Of the examples of an array."""
+    return Origin("index", np.arange(n))

@@ -13,7 +13,7 @@ from torch import Tensor
 
 from anabranch.comm.mpi.failures import Failures, ulfm_is_live
 from anabranch.comm.mpi.library import MPI
-from anabranch.distributed.waiting import wait_until
+from anabranch.distributed.work import wait_until
 from anabranch.errors import UsageError
 
 _WORDS = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64, 16: torch.complex128}

@@ -15,10 +15,8 @@ from anabranch.comm.mpi import MpiCommunicator
 from anabranch.comm.mpi.library import MPI
 from anabranch.distributed.collectives import Collectives, check, flat, put
 from anabranch.distributed.messages import Anybody, MessageWork
-from anabranch.distributed.ordered import Ordered
-from anabranch.distributed.profiling import leave_alone
 from anabranch.distributed.reductions import Reductions, check_reduction
-from anabranch.distributed.work import CollectiveWork
+from anabranch.distributed.work import CollectiveWork, Ordered, leave_alone
 from anabranch.errors import UsageError
 
 

@@ -11,9 +11,8 @@ from torch.distributed import Work
 from torch.futures import Future
 
 from anabranch.comm.mpi import MpiCommunicator
-from anabranch.comm.mpi.progress import PROGRESS
-from anabranch.distributed.profiling import begin, leave_alone
-from anabranch.distributed.waiting import wait_until
+from anabranch.comm.mpi.buffers import PROGRESS
+from anabranch.distributed.work import begin, leave_alone, wait_until
 from anabranch.errors import CommunicationError, ReceiveTimeout, Unsupported
 
 

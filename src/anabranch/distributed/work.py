@@ -1,15 +1,52 @@
-"""Collectives as torch's callers see them: something to wait for, or whose future they take."""
+"""Asynchronous operations: their `Work` handles, their order, waiting and profiling."""
 
+import atexit
 import threading
+import time
 from collections.abc import Callable
 from datetime import timedelta
-from typing import Any
+from queue import SimpleQueue
+from types import FunctionType
+from typing import Any, TypeVar
 
+from torch._C._autograd import _profiler_enabled
+from torch._C._dynamo.eval_frame import _FrameAction, _FrameExecStrategy, set_code_exec_strategy
+from torch.autograd.profiler import record_function
 from torch.distributed import Work
 from torch.futures import Future
 
-from anabranch.distributed.profiling import begin, leave_alone
+from anabranch.comm.mpi.library import MPI
 from anabranch.errors import CommunicationError
+
+
+def begin(operation: str) -> Callable[[], None]:
+    """Show that `operation` begins, if this thread is profiled. What it returns ends that, on any thread, once."""
+    if not _profiler_enabled():
+        return _nothing
+    ended: Future[None] = Future()
+    span = record_function(f"anabranch:{operation}")
+    span.__enter__()  # type: ignore[no-untyped-call]
+    span._call_end_callbacks_on_future(ended)
+    return lambda: ended.set_result(None)
+
+
+def _nothing() -> None:
+    pass
+
+
+T = TypeVar("T")
+
+
+def leave_alone(cls: type[T]) -> type[T]:
+    """Have torch.compile run the methods of `cls`, and what they call, as they are.
+
+    So would torch.compiler.disable; but that imports the whole compiler, which takes seconds.
+    """
+    for member in vars(cls).values():
+        if isinstance(member, FunctionType):
+            set_code_exec_strategy(member.__code__, _FrameExecStrategy(_FrameAction.SKIP, _FrameAction.SKIP))
+    return cls
+
 
 _NO_LIMIT = timedelta(0)
 
@@ -88,3 +125,108 @@ class CollectiveWork(Work):
         if self._error is not None:
             raise self._error
         return self._outputs
+
+
+_SPINS = 1000  # polls without a sleep, about 1 ms
+_BURST = 100  # polls between naps, about 0.1 ms: a large message needs hundreds of them
+_NAP = 0.0002  # seconds
+
+ENDING = threading.Event()
+"""Set when the interpreter ends: nobody may call MPI from then on."""
+
+
+def wait_until(done: Callable[[], bool], seconds: float, operation: str) -> None:
+    """Return when `done`, which lets MPI get on with `operation`.
+
+    Raises:
+        CommunicationError: it has taken more than `seconds`, or the program ends.
+    """
+    end = time.monotonic() + seconds
+    polls = 0
+    while not done():
+        polls += 1
+        if polls < _SPINS or polls % _BURST:
+            continue
+        if time.monotonic() > end:
+            raise CommunicationError(
+                f"{operation} has waited {seconds:g} seconds for other ranks: see that all of them call it, or give "
+                "init_process_group a longer timeout."
+            )
+        if ENDING.is_set():
+            raise CommunicationError(f"the program ended before {operation} did: wait for what async_op=True returns.")
+        time.sleep(_NAP)
+
+
+# The collectives of one group, one after the other in the order of the calls, on a thread of their own.
+
+
+class Ordered:
+    """Runs what it is given. Where MPI allows no calls from another thread, at once on the caller's."""
+
+    def __init__(self) -> None:
+        self._threaded = MPI.Query_thread() == MPI.THREAD_MULTIPLE
+        self._queue: SimpleQueue[CollectiveWork | None] = SimpleQueue()
+        self._thread = threading.Thread(target=self._work, name="anabranch-collectives", daemon=True)
+        self._turn = threading.Lock()  # a collective may be several calls of MPI, which must not mix with another's
+        self._counter = threading.Lock()
+        self._waiting = 0
+        self._failure: Exception | None = None
+        _ALL.append(self)
+
+    def start(self, work: CollectiveWork, waited_for: bool) -> None:
+        """Run `work` after all that was started before; now, if the caller is going to wait for it anyway.
+
+        What a callback of a future starts runs now, too: the thread that calls it is the one that would have to.
+        """
+        if not self._threaded or threading.current_thread() is self._thread or (waited_for and self._waiting == 0):
+            self._run(work)
+            return
+        with self._counter:
+            self._waiting += 1
+            self._queue.put(work)
+            if self._thread.ident is None:
+                self._thread.start()
+
+    def close(self) -> None:
+        """End the thread when it has run what it was given."""
+        self._threaded = False
+        self._queue.put(None)
+
+    def end(self) -> None:
+        """Return when the thread has ended, and nobody can run anything any more.
+
+        A thread that tells a future of its outcome when the interpreter is gone would abort the process.
+        """
+        self.close()
+        if self._thread.ident is not None:
+            self._thread.join()
+        self._turn.acquire()
+
+    def _work(self) -> None:
+        while (work := self._queue.get()) is not None:
+            self._run(work)
+            with self._counter:
+                self._waiting -= 1
+
+    def _run(self, work: CollectiveWork) -> None:
+        with self._turn:
+            if self._failure is None:
+                self._failure = CommunicationError("a collective of this group was broken off: make a new group.")
+                work.run()  # which a Ctrl-C may leave
+                self._failure = work.exception()
+            else:  # the ranks are no longer at the same place: what comes next here would meet another collective
+                work.fail(self._failure)
+        work.tell()
+
+
+_ALL: list[Ordered] = []
+
+
+def _end() -> None:
+    """Let no thread call MPI any more, which is about to be finalized."""
+    ENDING.set()  # who waits for other ranks gives up
+    for ordered in _ALL:
+        ordered.end()
+
+
+atexit.register(_end)

@@ -9,7 +9,7 @@ from torch import Tensor
 
 from anabranch.comm.base import Communicator
 from anabranch.data.examples import Rows
-from anabranch.data.transfer import moved
+from anabranch.data.tensors import moved
 from anabranch.errors import DivergedError
 from anabranch.estimators.notes import Notes
 from anabranch.estimators.workers import Workers

@@ -12,11 +12,10 @@ from anabranch.data.augmentation.rows import Augmented, check_in_sight
 from anabranch.data.examples import Rows
 from anabranch.errors import UsageError
 from anabranch.estimators.classifier import NetworkClassifier
+from anabranch.estimators.inputs import ImageShape, Matrix, SparseRows, as_rows, as_tensor, picture_shape, tell_range
 from anabranch.estimators.network import Auto, ClassWeight
 from anabranch.estimators.notes import Notes
 from anabranch.estimators.parameters import Arithmetic, RandomState, in_its_manner
-from anabranch.estimators.pictures import ImageShape, as_rows, picture_shape
-from anabranch.estimators.rows import Matrix, SparseRows, as_tensor, tell_range
 from anabranch.estimators.sklearn_compat import training_options, units
 from anabranch.estimators.workers import Workers
 from anabranch.models import Activation
@@ -25,10 +24,9 @@ from anabranch.models.modes import eval_mode
 from anabranch.objectives.evaluation.measures import CHUNK
 from anabranch.optim import RuleName, Schedule
 from anabranch.strategies import Strategy
-from anabranch.training.build import build_network
+from anabranch.training.build import build_network, convolutional
 from anabranch.training.config.model import ModelDescription
 from anabranch.training.config.schema import Config, DataOptions, Device, ModelOptions, Steps, World
-from anabranch.training.pictures import convolutional
 from anabranch.training.plans import TRAINING, training
 from anabranch.utils.notices import notice
 

@@ -11,6 +11,7 @@ from anabranch.comm.base import Communicator
 from anabranch.data.examples import Rows
 from anabranch.data.ranges import is_square
 from anabranch.errors import UsageError
+from anabranch.estimators.inputs import tell_range
 from anabranch.estimators.layered import LayeredClassifier
 from anabranch.estimators.network import Auto, ClassWeight
 from anabranch.estimators.notes import Notes
@@ -26,7 +27,6 @@ from anabranch.estimators.parameters import (
     whole,
 )
 from anabranch.estimators.rbm import BernoulliRBM
-from anabranch.estimators.rows import tell_range
 from anabranch.estimators.sklearn_compat import learning_rate, solver, suggested
 from anabranch.estimators.workers import Workers
 from anabranch.models import DBN, Activation

@@ -9,9 +9,9 @@ import torch
 from sklearn.model_selection import train_test_split
 from torch import Tensor, nn
 
-from anabranch.data.transfer import moved
+from anabranch.data.tensors import moved
 from anabranch.errors import UsageError
-from anabranch.estimators.rows import CHUNK, Labelled
+from anabranch.estimators.inputs import CHUNK, Labelled
 from anabranch.kernels import Array
 from anabranch.models.modes import evaluating
 from anabranch.objectives import Outputs

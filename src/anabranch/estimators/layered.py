@@ -11,8 +11,8 @@ from torch import Tensor, nn
 from anabranch.data.examples import Rows
 from anabranch.errors import UsageError
 from anabranch.estimators.classifier import NetworkClassifier
+from anabranch.estimators.inputs import CHUNK, as_tensor
 from anabranch.estimators.network import NetworkEstimator
-from anabranch.estimators.rows import CHUNK, as_tensor
 from anabranch.estimators.sklearn_compat import units
 from anabranch.models import Activation, mlp
 from anabranch.training.config.schema import Config

@@ -16,9 +16,10 @@ from torch import Tensor, nn
 
 from anabranch.comm.base import Communicator
 from anabranch.data.examples import Rows
-from anabranch.data.targets import weight_tensor
+from anabranch.data.labels import weight_tensor
 from anabranch.errors import UsageError
 from anabranch.estimators.holdout import Best, HeldOut, divided
+from anabranch.estimators.inputs import Labelled, Matrix, as_tensor, fill, rows_of, tell_range, weights_of
 from anabranch.estimators.notes import Notes
 from anabranch.estimators.parameters import (
     Arithmetic,
@@ -35,7 +36,6 @@ from anabranch.estimators.parameters import (
     with_rule,
 )
 from anabranch.estimators.persistence import Kept
-from anabranch.estimators.rows import Labelled, Matrix, as_tensor, fill, rows_of, tell_range, weights_of
 from anabranch.estimators.sklearn_compat import course, rate_name
 from anabranch.estimators.workers import Workers, workers_of
 from anabranch.objectives import Outputs
@@ -53,9 +53,9 @@ from anabranch.strategies import (
 from anabranch.strategies.catalogue import find
 from anabranch.strategies.monitor import Watch
 from anabranch.training.build import build_network
+from anabranch.training.config.defaults import TRIAL, tell_idle
 from anabranch.training.config.schema import Config, Device, ParallelOptions, World
 from anabranch.training.config.settled import settled
-from anabranch.training.config.steps import TRIAL, tell_idle
 from anabranch.training.device import with_device
 from anabranch.training.placed import placed
 from anabranch.training.plans import Phase

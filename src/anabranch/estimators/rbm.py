@@ -15,6 +15,7 @@ from torch import Tensor
 
 from anabranch.errors import UsageError
 from anabranch.estimators.boltzmann import Learner
+from anabranch.estimators.inputs import CHUNK, Matrix, as_tensor, rows_of, tell_range
 from anabranch.estimators.parameters import (
     Arithmetic,
     RandomState,
@@ -31,7 +32,6 @@ from anabranch.estimators.parameters import (
     whole,
 )
 from anabranch.estimators.persistence import Kept
-from anabranch.estimators.rows import CHUNK, Matrix, as_tensor, rows_of, tell_range
 from anabranch.estimators.workers import Workers, workers_of
 from anabranch.kernels import Array
 from anabranch.models import DBN, RBM

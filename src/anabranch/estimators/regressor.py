@@ -8,9 +8,9 @@ from sklearn.base import RegressorMixin
 from torch import Tensor, nn
 
 from anabranch.errors import UsageError
+from anabranch.estimators.inputs import Matrix
 from anabranch.estimators.mlp import Perceptron
 from anabranch.estimators.parameters import in_its_manner
-from anabranch.estimators.rows import Matrix
 from anabranch.estimators.sklearn_compat import check_left_alone, rate_name
 from anabranch.estimators.workers import Workers, workers_of
 from anabranch.kernels import Array

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from anabranch.comm.base import Communicator, Feature
-from anabranch.comm.carried import CarriedWorld, carried_by
+from anabranch.comm.multiplexed import CarriedWorld, carried_by
 from anabranch.comm.processes import PROCESSES, joined
 from anabranch.comm.simulated import SimulatedWorld
 from anabranch.comm.staging import reaching
@@ -19,8 +19,8 @@ from anabranch.data import Examples
 from anabranch.data.examples import Rows
 from anabranch.data.sketch import ROWS, Sketch, sketch
 from anabranch.errors import DataError, UsageError
+from anabranch.estimators.inputs import rows_of
 from anabranch.estimators.parameters import RandomState, seed_of, whole
-from anabranch.estimators.rows import rows_of
 from anabranch.objectives.numerics import Numerics
 from anabranch.strategies import Shard, Strategy
 from anabranch.training import backend

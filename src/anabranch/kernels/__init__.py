@@ -5,15 +5,21 @@ A pass over memory that is out of the cache costs as much as its arithmetic many
 pass.
 """
 
-from anabranch.kernels.autoencoder import corrupt, visible_delta
 from anabranch.kernels.feedforward import activate, delta, softmax_delta
 from anabranch.kernels.gather import gather_scaled
+from anabranch.kernels.images import OFF, pool, smooth_noise, unpool, warp, windows
 from anabranch.kernels.kernel import Array, Memory
 from anabranch.kernels.noise import Noise, numbered_states, threshold_states
-from anabranch.kernels.pictures import OFF, pool, unpool, windows
-from anabranch.kernels.units import hidden_mean, mean_difference, reconstruct, sample_hidden, visible_mean
+from anabranch.kernels.units import (
+    corrupt,
+    hidden_mean,
+    mean_difference,
+    reconstruct,
+    sample_hidden,
+    visible_delta,
+    visible_mean,
+)
 from anabranch.kernels.update import momentum_step, momentum_step_after
-from anabranch.kernels.warp import smooth_noise, warp
 
 __all__ = [
     "OFF",

@@ -6,8 +6,7 @@ and `error` becomes what this message leaves out in its turn.
 
 import numpy as np
 
-from anabranch.kernels.kernel import Array, compiled, inside
-from anabranch.kernels.scalar import load, store
+from anabranch.kernels.kernel import Array, compiled, inside, load, store
 
 BLOCK = 1024  # numbers that share a scale
 REGION = 2**16  # numbers among which the largest are chosen: a place in it is two bytes

@@ -2,8 +2,7 @@
 
 import numpy as np
 
-from anabranch.kernels.kernel import Array, compiled
-from anabranch.kernels.scalar import store
+from anabranch.kernels.kernel import Array, compiled, store
 
 
 @compiled

@@ -13,7 +13,7 @@ from numba.core.sigutils import normalize_signature
 from numba.extending import intrinsic, overload, register_jitable
 
 from anabranch.kernels.cache import CheckedCache
-from anabranch.kernels.scalar import load, sigmoid, store, tanh
+from anabranch.kernels.kernel import load, sigmoid, store, tanh
 
 # Sums may be taken in any order and products fused, as in any BLAS. NaN and infinity must survive: they are how a
 # diverged run is noticed.

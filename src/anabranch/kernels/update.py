@@ -5,8 +5,7 @@ This is `torch.optim.SGD` with momentum and without dampening, with an L2 penalt
 `rest` [P - S] of the others.
 """
 
-from anabranch.kernels.kernel import Array, compiled, inside
-from anabranch.kernels.scalar import load, store
+from anabranch.kernels.kernel import Array, compiled, inside, load, store
 
 
 @compiled

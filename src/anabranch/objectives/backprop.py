@@ -15,10 +15,9 @@ from anabranch.errors import UsageError
 from anabranch.models.flat import FlatParameters, trained_parameters, views
 from anabranch.models.modes import evaluating
 from anabranch.models.state import CurrentBuffers, ModuleState
-from anabranch.objectives.base import Objective, Precision, Ready, Stream, number
+from anabranch.objectives.base import Cost, Objective, Part, Precision, Ready, Shape, Slope, Stream, number
 from anabranch.objectives.factors import LinearFactors, SufficientFactors
-from anabranch.objectives.noise import ModuleNoise
-from anabranch.objectives.part import Cost, Part, Shape, Slope
+from anabranch.objectives.numerics import ModuleNoise
 from anabranch.objectives.sharing import share_state
 from anabranch.optim import FlatOptimizer, Shapes
 from anabranch.types import Batch

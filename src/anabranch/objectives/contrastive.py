@@ -31,8 +31,7 @@ from anabranch.kernels import (
 )
 from anabranch.models.rbm import RBM
 from anabranch.objectives.base import Precision, check_width
-from anabranch.objectives.layer import Layer, check_weight_cost
-from anabranch.objectives.rbm import RBMObjective
+from anabranch.objectives.layer import Layer, RBMObjective, check_weight_cost
 from anabranch.types import Batch
 
 

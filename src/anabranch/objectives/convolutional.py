@@ -21,7 +21,7 @@ from torch.nn import functional as F
 
 from anabranch.kernels import OFF, Array, Memory, pool, unpool, windows
 from anabranch.models.convolutional import ConvolutionalNetwork
-from anabranch.models.convolutional.layers import pooled
+from anabranch.models.convolutional.description import pooled
 from anabranch.models.modes import hooked
 from anabranch.objectives.base import Precision, pattern_dtype
 

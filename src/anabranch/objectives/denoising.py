@@ -21,7 +21,7 @@ from anabranch.errors import UsageError, flag
 from anabranch.kernels import Memory, activate, corrupt, delta, visible_delta
 from anabranch.models.rbm import RBM
 from anabranch.objectives.base import Precision, check_width
-from anabranch.objectives.rbm import RBMObjective
+from anabranch.objectives.layer import RBMObjective
 from anabranch.types import Batch
 
 

@@ -5,7 +5,7 @@ from anabranch.objectives.base import Objective, Precision
 from anabranch.objectives.contrastive import ContrastiveDivergence
 from anabranch.objectives.denoising import DenoisingAutoencoder
 from anabranch.objectives.likelihood import MaximumLikelihood
-from anabranch.objectives.noise import TorchStates
+from anabranch.objectives.numerics import TorchStates
 from anabranch.objectives.plain import PlainContrastiveDivergence, PlainDenoisingAutoencoder
 
 

@@ -1,5 +1,6 @@
 """What a network's outputs mean, the loss that goes with it, and the objective that computes it fastest."""
 
+from collections.abc import Sequence
 from typing import Literal
 
 import torch
@@ -9,12 +10,54 @@ from torch.nn import functional as F
 from anabranch.kernels.products import PLAIN, in_force
 from anabranch.models.parallel.network import SplitNetwork
 from anabranch.objectives.backprop import BackPropagation, Loss
-from anabranch.objectives.base import Objective, Precision
+from anabranch.objectives.base import Objective, Precision, Ready, Stream
 from anabranch.objectives.convolutional import faster
+from anabranch.objectives.factors import SufficientFactors
 from anabranch.objectives.feedforward import FusedBackPropagation, SigmoidBackPropagation, fits, on_cpu, units_of
-from anabranch.objectives.freezing import FusedUntilFrozen
 from anabranch.objectives.split import SplitBackPropagation
-from anabranch.objectives.wrapped import Penalised
+from anabranch.objectives.wrapped import Penalised, Wrapped
+from anabranch.optim import FlatOptimizer
+from anabranch.types import Batch
+
+# Fused back-propagation for a user's stack of layers, which gives way to autograd once a layer is frozen.
+
+
+class FusedUntilFrozen(Wrapped):
+    """Two objectives on the weights of `network`. The `fused` one trains all layers, so it cannot skip frozen ones."""
+
+    def __init__(self, fused: Objective, general: Objective, network: nn.Module) -> None:
+        super().__init__(general)
+        self._fused, self._parameters = fused, list(network.parameters())
+
+    def gradient(self, batch: Batch) -> tuple[float, Tensor]:
+        """See `Objective.gradient`."""
+        return self._active.gradient(batch)
+
+    def gradient_in_parts(self, batch: Batch, ready: Ready) -> tuple[float, Tensor]:
+        """See `Objective.gradient_in_parts`."""
+        return self._active.gradient_in_parts(batch, ready)
+
+    def gradient_and_factors(self, batch: Batch) -> tuple[float, Tensor, Sequence[SufficientFactors]]:
+        """See `Objective.gradient_and_factors`."""
+        return self._active.gradient_and_factors(batch)
+
+    def descend(self, batch: Batch, optimizer: FlatOptimizer, *, again: bool = False) -> float:
+        """See `Objective.descend`."""
+        return self._active.descend(batch, optimizer, again=again)
+
+    def start_epoch(self, seed: int) -> None:
+        """Seed the noise of both objectives."""
+        super().start_epoch(seed)
+        self._fused.start_epoch(seed)
+
+    def streams(self) -> Sequence[Stream]:
+        """Return the random streams of both objectives."""
+        return [*self._fused.streams(), *super().streams()]
+
+    @property
+    def _active(self) -> Objective:
+        return self._fused if all(p.requires_grad for p in self._parameters) else self._objective
+
 
 Outputs = Literal["softmax", "logistic", "linear"]
 """softmax: one class of all. logistic: each class for itself, as in Dziwulski's document, equation 2.8.

@@ -15,7 +15,7 @@ from anabranch.models.flat import views
 from anabranch.models.rbm import RBM
 from anabranch.objectives.base import FlatObjective, Precision, number
 from anabranch.objectives.factors import SufficientFactors
-from anabranch.objectives.noise import OwnStates, States
+from anabranch.objectives.numerics import OwnStates, States
 from anabranch.types import Batch
 
 

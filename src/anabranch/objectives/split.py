@@ -17,9 +17,8 @@ from torch.nn import functional as F
 from anabranch.errors import UsageError
 from anabranch.models.parallel.network import SplitNetwork
 from anabranch.objectives.backprop import BackPropagation, Layers, Loss
-from anabranch.objectives.base import Objective, Precision, Ready, number
+from anabranch.objectives.base import Objective, Part, Precision, Ready, number
 from anabranch.objectives.factors import SufficientFactors
-from anabranch.objectives.part import Part
 from anabranch.seeding import derive_seed
 from anabranch.types import Batch
 

@@ -10,9 +10,8 @@ from torch import Tensor, nn
 from anabranch.comm.base import Communicator
 from anabranch.errors import UsageError
 from anabranch.models import trained_parameters
-from anabranch.objectives.base import Objective, Ready, Stream, number
+from anabranch.objectives.base import Objective, Part, Ready, Stream, number
 from anabranch.objectives.factors import SufficientFactors
-from anabranch.objectives.part import Part
 from anabranch.optim import Shapes
 from anabranch.types import Batch
 

@@ -7,8 +7,8 @@ from anabranch.comm.base import Communicator
 from anabranch.comm.tensors import share_text
 from anabranch.errors import UsageError, flag
 from anabranch.simulation.cluster import Cluster, Placement
-from anabranch.simulation.outline import copies, outline
 from anabranch.simulation.planner import Choice, Job, choose
+from anabranch.simulation.replica import copies, outline
 from anabranch.training.config.checks import check_ranges
 from anabranch.training.config.schema import Config, ParallelOptions
 

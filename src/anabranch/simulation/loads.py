@@ -13,12 +13,11 @@ from anabranch.objectives.factors import linear_layers
 from anabranch.objectives.feedforward import fits
 from anabranch.simulation.cluster import Load
 from anabranch.simulation.cluster.description import LoadKind
-from anabranch.training.limit import Products
 from anabranch.training.model_checks import untouched
 from anabranch.training.plans import FINE_TUNING, TRAINING
 from anabranch.training.pretrain import layer_name
+from anabranch.training.roofline import Products, works
 from anabranch.training.run import ResolvedRun
-from anabranch.training.speed import works
 
 COUNTED = 2  # examples with which a module of the user's own is tried; batch normalisation needs two
 

@@ -8,7 +8,7 @@ from matplotlib.ticker import FixedLocator, FuncFormatter, LogLocator, NullLocat
 
 from anabranch.comm.ledger import KINDS
 from anabranch.simulation.drawing import BLUE, COLOURS, GREEN, VERMILLION
-from anabranch.simulation.relative import Row, base_workers, held_out
+from anabranch.simulation.sweep import Row, base_workers, held_out
 from anabranch.utils.formatting import unit_of
 
 MOST_LABELS = 8  # along the x axis of a small panel

@@ -11,9 +11,8 @@ from matplotlib.figure import Figure
 from matplotlib.patches import Patch
 from torch import nn
 
-from anabranch.models.parallel.cells import Cell
 from anabranch.models.parallel.layout import ROWS, is_picture
-from anabranch.models.parallel.plan import SplitPlan
+from anabranch.models.parallel.plan import Cell, SplitPlan
 from anabranch.simulation.drawing import new_figure
 
 LETTERS = 90  # of a title that have room in a line

@@ -7,7 +7,7 @@ from typing import Any
 
 from anabranch.comm.ledger import Span
 from anabranch.models.parallel.plan import SplitPlan
-from anabranch.simulation.relative import OVERSUBSCRIBED, Row, captions
+from anabranch.simulation.sweep import OVERSUBSCRIBED, Row, captions
 
 MOST_NOTES = 5
 

@@ -16,17 +16,16 @@ from functools import cached_property
 from torch import nn
 
 from anabranch.errors import UsageError
-from anabranch.models.parallel.plan import CUTS, SplitPlan, plan
-from anabranch.models.parallel.work import parameters, work
+from anabranch.models.parallel.plan import CUTS, SplitPlan, parameters, plan, work
 from anabranch.objectives import Precision
 from anabranch.objectives.feedforward import fits
 from anabranch.simulation.cluster import Cluster, Load, NetworkCosts, Placement, slowdown, step_seconds
+from anabranch.simulation.cluster.collectives import shape_of
 from anabranch.simulation.cluster.compute import fitting
-from anabranch.simulation.cluster.network.costs import sharing_cards
-from anabranch.simulation.cluster.shape import shape_of
+from anabranch.simulation.cluster.network import sharing_cards
 from anabranch.simulation.loads import load_of
 from anabranch.simulation.replica import Sharing, step_time
-from anabranch.training.limit import of_layers
+from anabranch.training.roofline import of_layers
 from anabranch.utils.formatting import counted, memory_text, seconds_text
 
 MICROBATCHES = (1, 2, 4, 8, 16)
@@ -92,7 +91,7 @@ class Job:
         per_node: processes on each node; None: as many as it has cores.
         precision: of the arithmetic.
         memory: bytes that a process has.
-        copies: numbers that training keeps for each weight, as `anabranch.simulation.outline` counts them.
+        copies: numbers that training keeps for each weight, as `anabranch.simulation.replica` counts them.
 
     Raises:
         UsageError: the cluster has no room for the processes.

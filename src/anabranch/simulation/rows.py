@@ -6,9 +6,9 @@ from pathlib import Path
 from typing import Any
 
 from anabranch.comm.ledger import KINDS, Account
-from anabranch.simulation.relative import FINISHED, Row
 from anabranch.simulation.stage import Stage
-from anabranch.strategies.parameter_server.traffic import mean
+from anabranch.simulation.sweep import FINISHED, Row
+from anabranch.strategies.parameter_server.transport import mean
 from anabranch.training.reading import read_record
 
 

@@ -4,7 +4,7 @@ The strategies are those of a real run, on tensors without memory; so the times 
 (a test holds them equal), at the cost of some microseconds a step.
 """
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
@@ -17,22 +17,87 @@ from anabranch.comm.base import Communicator
 from anabranch.comm.simulated import SimulatedCommunicator
 from anabranch.data.examples import Rows
 from anabranch.errors import UsageError, flag
+from anabranch.models import DBN
+from anabranch.models.parallel.rbm import SplitRBM
 from anabranch.objectives.base import pattern_dtype
-from anabranch.simulation.charged import Uncomputed
 from anabranch.simulation.cluster import Load
-from anabranch.simulation.parts import uncomputed_part
-from anabranch.simulation.passing import passed_up
+from anabranch.simulation.cost_wrappers import Uncomputed, uncomputed_part
 from anabranch.simulation.stage import Stage
-from anabranch.strategies import EpochReport, Shard, Silent, Stopping, Strategy, Task, TaskState, carry_out
-from anabranch.training.data_servers import prefetched, with_data_servers
+from anabranch.strategies import EpochReport, Silent, Stopping, Strategy, Task, TaskState, carry_out
+from anabranch.strategies.shard import Renewed, Shard, rows_in, taken_each
+from anabranch.training.build import outlined
+from anabranch.training.data_servers import Prefetcher, prefetched, with_data_servers
 from anabranch.training.plans import FINE_TUNING, taking_part
-from anabranch.training.prefetching import Prefetcher
-from anabranch.training.pretrain import Pretraining, layer_seed
+from anabranch.training.pretrain import CHUNK, Pretraining, layer_name, layer_seed
 from anabranch.training.progress import Display, Silence
 from anabranch.training.replica import divided
 from anabranch.training.run import ResolvedRun, living, serving
 from anabranch.training.supervise import supervised_seed
 from anabranch.types import Batch, Step
+
+# What the ranks of a replica tell each other between the layers of a DBN, in virtual time and without the mathematics.
+#
+# Each layer is trained on what the one below makes of the examples (`training/pretrain.py`). Where a layer is shared
+# out, no rank has all of that by itself.
+
+
+def passed_up(run: ResolvedRun, task: str, comm: Communicator, shard: Shard) -> Shard:
+    """`shard` as the layer above that of this `task` reads it; itself, where there is none.
+
+    Args:
+        run: whose task it is.
+        task: its name.
+        comm: of the replica's ranks.
+        shard: of the task.
+    """
+    whole = outlined(run.parts.build, run.config.model, run.dataset, run.seed, run.numerics)
+    layers = whole.layers[:-1] if isinstance(whole, DBN) else []
+    found = next((rbm for number, rbm in enumerate(layers) if layer_name(number, rbm) == task), None)
+    if found is None:
+        return shard
+    part = SplitRBM(found, comm)
+    if isinstance(shard.source, Renewed) or run.dataset.train.mapped:
+        return replace(shard, source=PassedUp(shard.source, part))
+    for batch in shard.in_order(CHUNK):
+        _tell(part, batch)
+    return shard
+
+
+@dataclass(frozen=True)
+class PassedUp:
+    """Rows of which the ranks tell each other what `part` makes of them, whenever they are read."""
+
+    rows: Rows
+    part: SplitRBM
+
+    def __len__(self) -> int:
+        return len(self.rows)
+
+    @property
+    def in_turn(self) -> bool:
+        """No: of a stream no layer is pretrained."""
+        return False
+
+    def in_epoch(self, epoch: int) -> "PassedUp":
+        """Those of the examples as they are in `epoch`."""
+        return replace(self, rows=rows_in(epoch, self.rows))
+
+    def take(self, index: Tensor, dtype: torch.dtype) -> Batch:
+        """As many examples as `index` [batch] names."""
+        return _tell(self.part, self.rows.take(index, dtype))
+
+    def take_each(self, indices: Sequence[Tensor], dtype: torch.dtype) -> Iterator[Batch]:
+        """As `take`, for each of `indices`."""
+        return (_tell(self.part, batch) for batch in taken_each(self.rows, indices, dtype))
+
+    def chunks(self, size: int, dtype: torch.dtype) -> Iterator[Batch]:
+        """All of them, at most `size` at a time."""
+        return (_tell(self.part, batch) for batch in self.rows.chunks(size, dtype))
+
+
+def _tell(part: SplitRBM, batch: Batch) -> Batch:
+    part(part.weight.new_empty(len(batch), part.visible))
+    return batch
 
 
 @dataclass(frozen=True)

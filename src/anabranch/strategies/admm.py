@@ -26,9 +26,9 @@ from dataclasses import dataclass
 from anabranch.comm.base import Communicator
 from anabranch.errors import UsageError, flag
 from anabranch.optim import DEFAULT_RULE, Rule
+from anabranch.strategies.admm_parts import Course, TiedPart
 from anabranch.strategies.declaration import declared
 from anabranch.strategies.task import Task
-from anabranch.strategies.tied import Course, TiedPart
 from anabranch.types import Step
 from anabranch.utils.fields import check_ranges, option
 

@@ -37,7 +37,7 @@ from anabranch.comm.base import Communicator
 from anabranch.optim import DEFAULT_RULE, Rule
 from anabranch.strategies.declaration import declared
 from anabranch.strategies.parameter_server import WINDOW, Hosting, Plan, Replica, asynchronous
-from anabranch.strategies.parameter_server.neighbours import check_replicas, replica_option
+from anabranch.strategies.parameter_server.hosting import check_replicas, replica_option
 from anabranch.strategies.parameter_server.quorum import check_quorum, quorum_option
 from anabranch.strategies.parameter_server.update import Descend, RateSchedule
 from anabranch.strategies.parameter_server.vectors import GRADIENTS, Push

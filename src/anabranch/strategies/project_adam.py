@@ -26,7 +26,7 @@ from anabranch.optim import DEFAULT_RULE, Rule
 from anabranch.strategies.declaration import declared
 from anabranch.strategies.downpour import WARM_START, Downpour
 from anabranch.strategies.parameter_server import Hosting
-from anabranch.strategies.parameter_server.neighbours import replica_option
+from anabranch.strategies.parameter_server.hosting import replica_option
 from anabranch.strategies.parameter_server.quorum import quorum_option
 from anabranch.strategies.parameter_server.update import Descend
 from anabranch.strategies.parameter_server.vectors import Push

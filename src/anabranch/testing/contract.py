@@ -2,7 +2,7 @@
 
 from anabranch.comm.base import Communicator
 from anabranch.strategies import Strategy
-from anabranch.testing import in_step, own_pace
+from anabranch.testing import asynchronous, synchronous
 
 
 def check_strategy(strategy: Strategy, comm: Communicator | None = None) -> None:
@@ -16,12 +16,12 @@ def check_strategy(strategy: Strategy, comm: Communicator | None = None) -> None
         BrokenContract: says what the strategy did, and what it should do.
         CommunicationError: its ranks do not meet: says who waits for what.
     """
-    if own_pace.is_own_pace(strategy):
-        for each in own_pace.hosted(strategy):
-            for check in own_pace.CHECKS.values():
+    if asynchronous.is_own_pace(strategy):
+        for each in asynchronous.hosted(strategy):
+            for check in asynchronous.CHECKS.values():
                 check(each)
     else:
-        for check in in_step.CHECKS.values():
+        for check in synchronous.CHECKS.values():
             check(strategy)
     if comm is not None:
         check_world(strategy, comm)
@@ -37,4 +37,4 @@ def check_world(strategy: Strategy, comm: Communicator) -> None:
         BrokenContract: says what the strategy did, and what it should do.
         UsageError: there are too few ranks for its servers.
     """
-    (own_pace if own_pace.is_own_pace(strategy) else in_step).check_world(strategy, comm)
+    (asynchronous if asynchronous.is_own_pace(strategy) else synchronous).check_world(strategy, comm)

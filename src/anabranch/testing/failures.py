@@ -12,8 +12,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from anabranch.comm.costs import Transfer, ZeroCosts
-from anabranch.comm.failures import Fate
+from anabranch.comm.costs import Fate, Transfer, ZeroCosts
 from anabranch.comm.simulated import SimulatedCommunicator, SimulatedWorld
 from anabranch.optim import Rule
 from anabranch.strategies import FixedEpochs, Hosting, Task

@@ -1,6 +1,8 @@
 """A run carried out: alone, on simulated workers, or as one rank of MPI or torch.distributed."""
 
 import json
+import os
+import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager, nullcontext
 from dataclasses import replace
@@ -10,14 +12,13 @@ from typing import Any, TypeVar, cast
 import torch
 
 from anabranch.comm.base import Communicator, Feature
-from anabranch.comm.carried import CarriedWorld
+from anabranch.comm.multiplexed import CarriedWorld
 from anabranch.comm.simulated import SimulatedWorld
 from anabranch.comm.tensors import gather_all, share_text
 from anabranch.errors import PeerLost
 from anabranch.strategies import Staged, as_it_is
 from anabranch.strategies.parameter_server.meeting import together
 from anabranch.training.config.schema import Config
-from anabranch.training.contended import warning_of_contention
 from anabranch.training.data_servers import Read, as_they_are
 from anabranch.training.device import measured_rates
 from anabranch.training.folder import RunFolder
@@ -25,9 +26,42 @@ from anabranch.training.progress import Display, Standby
 from anabranch.training.run import ResolvedRun
 from anabranch.training.trainer import Trainer
 from anabranch.training.world import agreed, check_same_options, check_shared, with_server
-from anabranch.utils.cores import using_threads
+from anabranch.utils.cores import LoadWatch, using_threads
 from anabranch.utils.environment import processor
 from anabranch.utils.signals import StopFlag
+
+# Threads on cores that other programs use, too: they wait for each other, and a run may take ten times as long.
+
+
+_AFTER = 5.0  # seconds of training
+_MUCH = 0.25  # of the cores' time
+_SHORT_WAITS = {"GOMP_SPINCOUNT", "OMP_WAIT_POLICY"}
+"""Environment variables, by which a person may have the threads of torch leave a core while they wait."""
+
+
+@contextmanager
+def warning_of_contention(threads: int, display: Display) -> Iterator[None]:
+    """Say so while it lasts, where this process alone trains, on several `threads`."""
+    if threads == 1 or _SHORT_WAITS & set(os.environ):
+        yield
+        return
+    watch = LoadWatch()
+
+    def look() -> None:
+        if (share := watch.share()) > _MUCH:
+            display.say(
+                f"other programs have {100 * share:.0f} % of the cores: {threads} threads wait for each other;\n"
+                "  --threads 1 may be ten times as fast beside them"
+            )
+
+    timer = threading.Timer(_AFTER, look)
+    timer.daemon = True
+    timer.start()
+    try:
+        yield
+    finally:
+        timer.cancel()
+
 
 World = Communicator | SimulatedWorld | CarriedWorld
 R = TypeVar("R")

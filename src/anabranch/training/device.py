@@ -16,7 +16,7 @@ from anabranch.objectives.numerics import Numerics
 from anabranch.training.config.schema import Arithmetic, Config
 from anabranch.training.config.tables import stored_config
 from anabranch.training.folder import RunFolder
-from anabranch.training.limit import Products, median_seconds, step
+from anabranch.training.roofline import Products, median_seconds, step
 from anabranch.utils import gpus
 from anabranch.utils.launch_info import local_rank
 from anabranch.utils.notices import notice

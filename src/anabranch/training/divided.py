@@ -17,9 +17,9 @@ from anabranch.comm.base import Communicator, Feature
 from anabranch.errors import PeerLost
 from anabranch.models import DBN, RBM
 from anabranch.models.flat import lay_out
-from anabranch.models.parallel.cells import Cell, leaves
 from anabranch.models.parallel.layout import WORD, evenly
 from anabranch.models.parallel.network import SplitNetwork
+from anabranch.models.parallel.plan import Cell, leaves
 from anabranch.models.parallel.rbm import SplitRBM
 from anabranch.models.state import state_tensors
 from anabranch.training.build import classifier_layers, layers, outlined

@@ -8,14 +8,13 @@ from typing import Any
 import torch
 from torch import nn
 
-from anabranch.data.transfer import moved
+from anabranch.data.tensors import moved
 from anabranch.errors import DivergedError
 from anabranch.models import DBN
 from anabranch.objectives import Loss
-from anabranch.objectives.evaluation.batches import evaluation_batches
-from anabranch.objectives.evaluation.judgement import Judgement, judge
+from anabranch.objectives.evaluation.classification import Judgement, judge
 from anabranch.objectives.evaluation.likelihood import likelihood
-from anabranch.objectives.evaluation.measures import CHUNK, mean_loss, measured
+from anabranch.objectives.evaluation.measures import CHUNK, evaluation_batches, mean_loss, measured
 from anabranch.objectives.evaluation.regression import Regression, regress
 from anabranch.objectives.outputs import LOSSES
 from anabranch.training.progress import Display

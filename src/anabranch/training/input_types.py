@@ -18,7 +18,7 @@ from torch.utils._pytree import tree_leaves
 
 from anabranch.data import Examples, Note, Scale
 from anabranch.data.division import FindIds
-from anabranch.data.ids import IdType
+from anabranch.data.examples import IdType
 from anabranch.data.magnitude import sample_rows
 from anabranch.data.ranges import ranges
 from anabranch.errors import UsageError, flag

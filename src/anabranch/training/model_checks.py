@@ -12,7 +12,7 @@ from torch.nn.parameter import is_lazy
 from torch.utils._pytree import tree_map, tree_map_only
 
 from anabranch.data import Dataset, Examples
-from anabranch.data.transfer import moved
+from anabranch.data.tensors import moved
 from anabranch.errors import UsageError, flag
 from anabranch.models.flat import flat_parameters
 from anabranch.models.modes import fixed_noise

@@ -8,9 +8,8 @@ import torch
 from torch import Tensor
 
 from anabranch.data import Examples
-from anabranch.data.examples import Rows
-from anabranch.data.ids import cast_ids
-from anabranch.data.transfer import moved, sent
+from anabranch.data.examples import Rows, cast_ids
+from anabranch.data.tensors import moved, sent
 from anabranch.strategies.shard import Renewed, rows_in, taken_each
 from anabranch.types import Batch
 

@@ -6,6 +6,7 @@ Rank 0 alone shows it.
 import os
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from statistics import median
 from typing import Protocol, TypeVar
 
 from rich.console import Console, RenderableType
@@ -13,12 +14,47 @@ from rich.progress import BarColumn, Progress, SpinnerColumn, TaskID, TextColumn
 from rich.text import Text
 
 from anabranch.strategies import EpochReport, Throughput
-from anabranch.training.rankview import rank_lines
 from anabranch.types import Step
 from anabranch.utils.formatting import counted
 from anabranch.utils.launch import TERMINAL
 from anabranch.utils.launch_info import on_terminal, started_ranks
 from anabranch.utils.output import safe_stdout, say
+
+# What a person sees of the ranks of a run: who is fast, who is slow, and who waits, in 80 columns.
+#
+#     4 ranks: fastest 3 (12,345/s), median 11,000/s, slowest 1 (4,321/s)
+#       rank    0  ━━━━━━━━━━━━━━━━━━━━━━━━━━━          11,000/s  waited  58%
+#       …
+#
+# Samples a second of a rank's working time, so that a slow rank shows although all go in step; what it waited for
+# others, or for bytes, is the rest.
+
+
+LISTED = 8  # ranks with a line of their own: all, or the slowest
+BAR = 30  # columns of the fastest rank's
+
+
+def rank_lines(each: Sequence[Throughput]) -> list[str]:
+    """The ranks in at most 1 + `LISTED` lines of at most 79 columns; none where nothing was told."""
+    working = [one for one in each if one.examples]
+    if not working:
+        return []
+    ordered = sorted(working, key=lambda one: (-one.rate, one.rank))
+    fastest, slowest = ordered[0], ordered[-1]
+    middle = median(one.rate for one in ordered)
+    lines = [
+        f"  {len(ordered)} rank{'s' * (len(ordered) > 1)}: fastest {fastest.rank} ({fastest.rate:,.0f}/s), "
+        f"median {middle:,.0f}/s, slowest {slowest.rank} ({slowest.rate:,.0f}/s)"
+    ]
+    shown = ordered if len(ordered) <= LISTED else ordered[-LISTED:]
+    return lines + [_line(one, fastest.rate) for one in sorted(shown, key=lambda one: one.rank)]
+
+
+def _line(one: Throughput, most: float) -> str:
+    bar = "━" * max(round(BAR * one.rate / most), 1) if most else ""
+    waited = "" if one.share is None else f"  waited {one.share:4.0%}"
+    return f"    rank {one.rank:>4}  {bar:<{BAR}}  {one.rate:>10,.0f}/s{waited}"
+
 
 PLAIN_SECONDS = 5.0  # least time between two plain lines
 NOTEBOOK_SECONDS = 0.5  # least time for which a line of a notebook stays

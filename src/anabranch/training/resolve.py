@@ -11,7 +11,6 @@ from torch.nn.modules.batchnorm import _NormBase
 
 from anabranch.data import Dataset, check_sharding, check_unit_interval, smallest_batch
 from anabranch.data.augmentation.rows import augmented
-from anabranch.data.dealing import SHUFFLED, arranged
 from anabranch.data.encoding import MOST_CATEGORIES
 from anabranch.data.lazy.lazy_dataset import Asked
 from anabranch.data.magnitude import (
@@ -22,6 +21,7 @@ from anabranch.data.magnitude import (
     tell_regression,
     variance_of,
 )
+from anabranch.data.sharding import SHUFFLED, arranged
 from anabranch.errors import UsageError, flag
 from anabranch.models import DBN, mlp
 from anabranch.models.mlp import UNITS
@@ -32,10 +32,10 @@ from anabranch.objectives.numerics import FLOAT32
 from anabranch.training import plans
 from anabranch.training.build import fitting_model, outlined
 from anabranch.training.config.checks import check_ranges, check_settled
+from anabranch.training.config.defaults import TRIAL, tell_idle
 from anabranch.training.config.phase import PhaseOptions
 from anabranch.training.config.schema import Config
 from anabranch.training.config.settled import chosen_steps, settled
-from anabranch.training.config.steps import TRIAL, tell_idle
 from anabranch.training.device import decided, decided_on_gpu, with_device, with_products
 from anabranch.training.eventfiles import check_tensorboard
 from anabranch.training.model_checks import as_taken, for_trials, try_alone

@@ -13,11 +13,10 @@ from torch import nn
 
 from anabranch.comm.base import Communicator
 from anabranch.data import Examples
-from anabranch.data.transfer import moved
+from anabranch.data.tensors import moved
 from anabranch.models.parallel.network import SplitNetwork
 from anabranch.objectives import Accumulated, Loss, Outputs, Precision, back_propagation
-from anabranch.objectives.evaluation.batches import evaluation_batches
-from anabranch.objectives.evaluation.measures import CHUNK, mean_loss, squared_output_error
+from anabranch.objectives.evaluation.measures import CHUNK, evaluation_batches, mean_loss, squared_output_error
 from anabranch.objectives.outputs import LOSSES, weighted_loss
 from anabranch.seeding import derive_seed
 from anabranch.strategies import Journal, Shard, Staged, Stopping, Strategy, Task, as_it_is, carry_out

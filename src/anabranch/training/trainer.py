@@ -20,31 +20,29 @@ from anabranch.errors import AnabranchError, Interrupted, PeerLost, flag
 from anabranch.models import DBN
 from anabranch.models.parallel.network import SplitNetwork
 from anabranch.models.state import ModuleState, unfreeze_trained
-from anabranch.objectives.evaluation.guessing import AgainstGuessing, loss_of_guessing
+from anabranch.objectives.evaluation.classification import AgainstGuessing, loss_of_guessing
 from anabranch.objectives.sharing import share_state
 from anabranch.strategies import Hosting, Shard, Staged, Strategy, as_it_is
+from anabranch.strategies.admm_parts import memory
 from anabranch.strategies.task import OBJECTIVE
-from anabranch.strategies.ties import memory
+from anabranch.training.config.defaults import TRIAL
 from anabranch.training.config.phase import PhaseOptions
-from anabranch.training.config.steps import TRIAL
 from anabranch.training.data import same_data
-from anabranch.training.data_servers import Read, as_they_are, examples, prefetched, with_data_servers
+from anabranch.training.data_servers import Prefetcher, Read, as_they_are, examples, prefetched, with_data_servers
 from anabranch.training.divided import Divided
 from anabranch.training.evaluator import Examination
 from anabranch.training.eventfiles import EventFiles
 from anabranch.training.folder import RunFolder
 from anabranch.training.gallery import write_gallery
 from anabranch.training.journal import RunJournal
-from anabranch.training.likelihood_watch import LikelihoodWatch
 from anabranch.training.placed import placed
 from anabranch.training.plans import FINE_TUNING, TRAINING, Phase, taking_part
-from anabranch.training.prefetching import Prefetcher
-from anabranch.training.pretrain import pretrain
+from anabranch.training.pretrain import LikelihoodWatch, pretrain
 from anabranch.training.progress import Display
 from anabranch.training.record import Record
 from anabranch.training.replica import ModelReplica, Undivided
+from anabranch.training.roofline import with_speeds, works
 from anabranch.training.run import ResolvedRun, living, on_first, serving
-from anabranch.training.speed import with_speeds, works
 from anabranch.training.summary import describe_ranks, restore_finished, write_results
 from anabranch.training.supervise import Supervision, supervise
 from anabranch.training.trackers import TimeLimit, Tracker

@@ -17,7 +17,7 @@ from anabranch.comm.processes import PROCESSES
 from anabranch.comm.tensors import gather_all, share_text
 from anabranch.errors import AnabranchError, UsageError, flag, unknown_name
 from anabranch.strategies.catalogue import find
-from anabranch.strategies.parameter_server.probe import ProbeResult, probe
+from anabranch.strategies.parameter_server.onesided import ProbeResult, probe
 from anabranch.training.config.checks import check_before_launch
 from anabranch.training.config.schema import TERMS, Config, World
 from anabranch.training.progress import Display

@@ -14,8 +14,7 @@ import torch
 from torch import Tensor
 
 from anabranch.errors import CheckpointError
-from anabranch.utils.files import replacing, storage_error
-from anabranch.utils.shared_memory import reserve_space
+from anabranch.utils.files import replacing, reserve_space, storage_error
 
 
 def tensor_bytes(tensors: Mapping[str, Tensor], metadata: dict[str, str] | None = None) -> bytes:

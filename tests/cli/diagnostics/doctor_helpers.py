@@ -1,6 +1,6 @@
 """A machine on which all is well, as the doctor sees it; tests make it ill by `dataclasses.replace`."""
 
-from anabranch.cli.diagnostics.sights import (
+from anabranch.cli.diagnostics.facts import (
     Compiled,
     Cores,
     Installation,

@@ -20,8 +20,8 @@ from doctor_helpers import (
 from hypothesis import given
 from hypothesis import strategies as st
 
-from anabranch.cli.diagnostics.checklist import COLUMNS, conclusion, findings, lines, self_test_findings
-from anabranch.cli.diagnostics.sights import (
+from anabranch.cli.diagnostics.checks import COLUMNS, conclusion, findings, lines, self_test_findings
+from anabranch.cli.diagnostics.facts import (
     Finding,
     Library,
     Mpi,

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from anabranch.cli.diagnostics.bounded import Ended, run_bounded
-from anabranch.cli.diagnostics.look import (
+from anabranch.cli.diagnostics.inspection import (
+    Ended,
     gpus_on,
     kind,
     look_around,
@@ -18,6 +18,7 @@ from anabranch.cli.diagnostics.look import (
     look_at_mpi,
     look_at_storage,
     look_at_torch,
+    run_bounded,
 )
 from anabranch.utils.cores import read_cpu_quotas
 
@@ -46,7 +47,7 @@ def test_a_command_that_is_not_there() -> None:
 @pytest.mark.processes
 @pytest.mark.parametrize("script", ["sleep 100", "trap '' TERM; sleep 100 & sleep 100", "setsid sleep 3 & sleep 100"])
 def test_a_command_that_hangs_is_stopped(script: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("anabranch.cli.diagnostics.bounded.GRACE", 0.2)
+    monkeypatch.setattr("anabranch.cli.diagnostics.inspection.GRACE", 0.2)
     begin = time.monotonic()
     ended = shell(f"echo begun; {script}", seconds=1.0)
     assert (ended.code, ended.output) == (None, "begun\n")
@@ -56,7 +57,7 @@ def test_a_command_that_hangs_is_stopped(script: str, monkeypatch: pytest.Monkey
 @pytest.mark.processes
 def test_an_interrupt_leaves_nothing_behind(tmp_path: Path) -> None:
     """Ctrl-C reaches the doctor alone, whose commands run in sessions of their own."""
-    program = "from anabranch.cli.diagnostics.bounded import run_bounded; "
+    program = "from anabranch.cli.diagnostics.inspection import run_bounded; "
     program += f"run_bounded(['sh', '-c', {SAYS_ITS_NUMBER!r}], 50.0)"
     doctor = subprocess.Popen([sys.executable, "-c", program], cwd=tmp_path, stderr=subprocess.PIPE)
     while not (tmp_path / "pid").exists():

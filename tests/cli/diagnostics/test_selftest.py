@@ -7,11 +7,10 @@ import torch
 from doctor_helpers import LAUNCHER, LIBRARY, MPI
 from torch import Tensor
 
-from anabranch.cli.diagnostics.bounded import Ended
 from anabranch.cli.diagnostics.exercise import ALLREDUCE, exercise, timings
-from anabranch.cli.diagnostics.look import look_at_mpi
+from anabranch.cli.diagnostics.facts import Library, Mpi, Mpirun, SelfTest
+from anabranch.cli.diagnostics.inspection import Ended, look_at_mpi
 from anabranch.cli.diagnostics.selftest import reading, self_test
-from anabranch.cli.diagnostics.sights import Library, Mpi, Mpirun, SelfTest
 from anabranch.comm.base import Communicator, Op
 from anabranch.comm.simulated import SimulatedWorld
 from anabranch.comm.wrappers import Counting

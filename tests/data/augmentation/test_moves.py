@@ -5,7 +5,7 @@ import numpy.typing as npt
 import pytest
 
 from anabranch.data.augmentation.description import Augmentation
-from anabranch.data.augmentation.drawn import Moves, smoothing
+from anabranch.data.augmentation.rows import Moves, smoothing
 from anabranch.kernels import warp
 
 PICTURE = np.array([[1, 2, 3], [4, 5, 6], [7, 8, 9]], np.float32)

@@ -11,7 +11,7 @@ import pytest
 import scipy.io
 import scipy.sparse
 
-from anabranch.data.coursera import read_coursera_digits
+from anabranch.data.downloads import read_coursera_digits
 from anabranch.data.formats.arrays.matlab import read_mat
 from anabranch.errors import DataError
 

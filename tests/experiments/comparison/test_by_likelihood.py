@@ -12,10 +12,9 @@ from test_terms import terms
 import anabranch
 from anabranch.cli.main import main
 from anabranch.experiments.cell import Cell, Outcome
-from anabranch.experiments.comparison.cells import final_cell
 from anabranch.experiments.comparison.result import of_study
 from anabranch.experiments.comparison.study import Study, compare
-from anabranch.experiments.comparison.terms import ALONE
+from anabranch.experiments.comparison.terms import ALONE, final_cell
 from anabranch.experiments.comparison.writing import write
 from anabranch.experiments.report.comparison import comparison_page
 

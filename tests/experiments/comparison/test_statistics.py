@@ -4,7 +4,7 @@ import math
 
 import pytest
 
-from anabranch.experiments.comparison.statistics import Interval, beyond_chance, interval, paired, paired_ratio
+from anabranch.experiments.comparison.ranking import Interval, beyond_chance, interval, paired, paired_ratio
 
 
 def test_a_mean_of_three() -> None:

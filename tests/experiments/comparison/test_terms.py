@@ -8,8 +8,16 @@ import pytest
 
 from anabranch.cli.options import SimulateArguments, as_config, parse
 from anabranch.errors import UsageError
-from anabranch.experiments.comparison.cells import check_own, final_cell, shared_words, tuning_cell
-from anabranch.experiments.comparison.terms import ALONE, Contender, Terms, contenders
+from anabranch.experiments.comparison.terms import (
+    ALONE,
+    Contender,
+    Terms,
+    check_own,
+    contenders,
+    final_cell,
+    shared_words,
+    tuning_cell,
+)
 from anabranch.training.config.schema import Config
 from anabranch.training.config.tables import updated
 

@@ -11,9 +11,8 @@ from anabranch.cli.simulate import take_counts
 from anabranch.experiments.cell import Cell, Outcome
 from anabranch.experiments.paper import Scope
 from anabranch.experiments.papers.dean2012 import warm_start
-from anabranch.experiments.papers.dean2012.experiment import ORDER, Dean2012
+from anabranch.experiments.papers.dean2012.experiment import ADAGRAD, METHODS, ORDER, SANDBLASTER, TARGET, Dean2012, run
 from anabranch.experiments.papers.dean2012.model_parallelism import SHARED
-from anabranch.experiments.papers.dean2012.runs import ADAGRAD, METHODS, SANDBLASTER, TARGET, run
 from anabranch.simulation.cluster import load_cluster
 
 NEVER = "sandblaster-l-bfgs-16"

@@ -9,10 +9,9 @@ import pytest
 import tomli_w
 
 from anabranch.errors import CheckpointError, UsageError
-from anabranch.experiments import decisions
+from anabranch.experiments import paper
 from anabranch.experiments.catalogue import PAPERS
-from anabranch.experiments.decisions import World, try_mpi, why_unmeasured, with_dtype
-from anabranch.experiments.paper import Scope
+from anabranch.experiments.paper import Scope, World, try_mpi, why_unmeasured, with_dtype
 from anabranch.training import device
 from anabranch.training.config.schema import Arithmetic
 from anabranch.training.device import Rates
@@ -26,7 +25,7 @@ def mpirun(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """A little program in mpirun's place."""
     path = tmp_path / "mpirun"
     path.touch(mode=0o755)
-    monkeypatch.setattr(decisions, "find_mpirun", lambda: str(path))
+    monkeypatch.setattr(paper, "find_mpirun", lambda: str(path))
     return path
 
 
@@ -35,7 +34,7 @@ def mpirun(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 @pytest.mark.parametrize("world", ["auto", "mpi"])
 def test_where_mpi_works_it_is_used(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(decisions, "cores", lambda: 2)
+    monkeypatch.setattr(paper, "cores", lambda: 2)
     assert why_unmeasured(world) == ""
 
 
@@ -46,8 +45,8 @@ def test_simulated_starts_nothing(mpirun: Path) -> None:
 
 
 def test_one_core_measures_where_it_must(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(decisions, "cores", lambda: 1)
-    monkeypatch.setattr(decisions, "try_mpi", lambda: None)
+    monkeypatch.setattr(paper, "cores", lambda: 1)
+    monkeypatch.setattr(paper, "try_mpi", lambda: None)
     assert why_unmeasured("auto") == "one core cannot show what two workers gain"
     assert why_unmeasured("mpi") == ""
 
@@ -55,7 +54,7 @@ def test_one_core_measures_where_it_must(monkeypatch: pytest.MonkeyPatch) -> Non
 def test_without_mpirun(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
     monkeypatch.setattr(sys, "executable", str(tmp_path / "python"))
-    monkeypatch.setattr(decisions, "cores", lambda: 2)
+    monkeypatch.setattr(paper, "cores", lambda: 2)
     said = "no mpirun found: load your cluster's MPI module, or install one with  pip install 'anabranch[mpi]'"
     assert why_unmeasured("auto") == said
     with pytest.raises(UsageError) as caught:
@@ -77,8 +76,8 @@ def test_ranks_that_do_not_meet(program: str, mpirun: Path) -> None:
 
 
 def test_a_trial_that_hangs_has_failed(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(decisions, "PATIENCE_SECONDS", 0.1)
-    assert not decisions._succeeds(["sleep", "60"])
+    monkeypatch.setattr(paper, "PATIENCE_SECONDS", 0.1)
+    assert not paper._succeeds(["sleep", "60"])
 
 
 # --- arithmetic

@@ -7,7 +7,7 @@ from anabranch.experiments.cell import Outcome
 from anabranch.experiments.findings import Known, answer
 from anabranch.experiments.paper import Scope
 from anabranch.experiments.papers.melchior2016 import PYDEEP, Melchior2016
-from anabranch.experiments.report.claims import REPRODUCED, judged
+from anabranch.experiments.report.reproduction import REPRODUCED, judged
 
 PAPER = Melchior2016()
 

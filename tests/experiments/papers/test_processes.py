@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from anabranch.experiments.processes import ONE_CORE, CellProcess
+from anabranch.experiments.cell import ONE_CORE, CellProcess
 
 ENDLESS = ("train", "--data", "digits", "--model", "mlp:64-10", "--epochs", "1000000", "--threads", "1")
 

@@ -19,7 +19,7 @@ from anabranch.cli.main import main
 from anabranch.errors import AnabranchError, CheckpointError, Interrupted, UsageError
 from anabranch.experiments import runner as runner_module
 from anabranch.experiments.cell import Cell, Outcome, conclude
-from anabranch.experiments.course import Course, in_words
+from anabranch.experiments.runner import Course, in_words
 from anabranch.training.folder import RunFolder
 from anabranch.utils.signals import StopFlag
 
@@ -198,7 +198,7 @@ def test_costs_make_the_time_that_is_left(monkeypatch: pytest.MonkeyPatch) -> No
     clock = iter([0.0, 0.0, 30.0, 90.0, 90.0])
     said = io.StringIO()
     console = Console(file=said, width=200)
-    monkeypatch.setattr("anabranch.experiments.course.time.monotonic", lambda: next(clock))
+    monkeypatch.setattr("anabranch.experiments.runner.time.monotonic", lambda: next(clock))
     course = Course(console)
     first, second = Cell("first", ("train", *SHORT), 1), Cell("second", ("train", *SHORT), 2)
     course.begin([first, second], 0)
@@ -228,7 +228,7 @@ def test_seconds_in_words(seconds: float, words: str) -> None:
 
 def test_the_time_in_all_counts_later_cells_and_no_imports(monkeypatch: pytest.MonkeyPatch) -> None:
     clock = iter([0, 0, 50, 60, 70])
-    monkeypatch.setattr("anabranch.experiments.course.time", SimpleNamespace(monotonic=lambda: next(clock)))
+    monkeypatch.setattr("anabranch.experiments.runner.time", SimpleNamespace(monotonic=lambda: next(clock)))
     said, cell = io.StringIO(), Cell("one", ())
     course = Course(Console(file=said), sample=1)
     for later in (3, 2):

@@ -21,8 +21,8 @@ from anabranch.experiments.report.charts import (
     rounded,
     shown,
 )
-from anabranch.experiments.report.colours import DARK, LIGHT
-from anabranch.experiments.report.mistakes import confusion_chart
+from anabranch.experiments.report.page import DARK, LIGHT
+from anabranch.experiments.report.run import confusion_chart
 
 X, Y = Axis("epoch", ticks=(1, 2)), Axis("error, %", from_zero=True)
 TWO = [Series("first", [1, 2], [4.0, None]), Series("second", [1, 2], [3.0, 2.5])]

@@ -8,8 +8,7 @@ from anabranch.experiments.catalogue import PAPERS
 from anabranch.experiments.cell import finished
 from anabranch.experiments.findings import Comparison, Entry, Known
 from anabranch.experiments.paper import Scope
-from anabranch.experiments.report.claims import CLAIMS, judged
-from anabranch.experiments.report.reproduction import verdict
+from anabranch.experiments.report.reproduction import CLAIMS, judged, verdict
 
 
 def heading(title: str, *tables: Comparison) -> str:

@@ -3,8 +3,7 @@
 import pytest
 
 from anabranch.experiments.report.charts import Axis, Series, lines, named_bars
-from anabranch.experiments.report.colours import BLUE, YELLOW, colour, meanings
-from anabranch.experiments.report.page import Page, Picture, Section
+from anabranch.experiments.report.page import BLUE, YELLOW, Page, Picture, Section, colour, meanings
 
 
 def test_charts_share_colours_by_name_and_leave_those_of_pictures_alone() -> None:

@@ -22,13 +22,12 @@ from report_helpers import (
 )
 
 from anabranch.errors import CheckpointError, UsageError
-from anabranch.experiments.report.asynchrony import bins, staleness_charts
 from anabranch.experiments.report.draw import page_of
 from anabranch.experiments.report.images import grid, png, signed
 from anabranch.experiments.report.page import Chart, Page, Part, Section, Table
 from anabranch.experiments.report.records import binned, read_run
+from anabranch.experiments.report.sections import bins, staleness_charts, task_seconds
 from anabranch.experiments.report.several import names, read_runs, several_page
-from anabranch.experiments.report.spending import task_seconds
 
 
 @pytest.fixture

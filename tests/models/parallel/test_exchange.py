@@ -5,8 +5,7 @@ import torch
 
 from anabranch.comm.base import Communicator
 from anabranch.comm.simulated import SimulatedWorld
-from anabranch.models.parallel.exchange import Exchange
-from anabranch.models.parallel.layout import EXAMPLES, ROWS, UNITS, Layout, evenly, given_to, within
+from anabranch.models.parallel.layout import EXAMPLES, ROWS, UNITS, Exchange, Layout, evenly, given_to, within
 
 SHAPE, EXAMPLE_COUNT = (4, 9, 5), 7
 HELD = {

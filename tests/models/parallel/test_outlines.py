@@ -6,8 +6,7 @@ from test_exchange import EXAMPLE_COUNT, HELD, WANTED
 
 from anabranch.comm.ledger import Account
 from anabranch.comm.simulated import SimulatedCommunicator, SimulatedWorld
-from anabranch.models.parallel.exchange import Exchange
-from anabranch.models.parallel.layout import lengths
+from anabranch.models.parallel.layout import Exchange, lengths
 from anabranch.simulation.cluster import NetworkCosts, Placement, load_cluster
 
 

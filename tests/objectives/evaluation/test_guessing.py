@@ -5,7 +5,7 @@ import math
 import pytest
 import torch
 
-from anabranch.objectives.evaluation.guessing import AgainstGuessing, loss_of_guessing
+from anabranch.objectives.evaluation.classification import AgainstGuessing, loss_of_guessing
 
 GUESSING = math.log(4)
 

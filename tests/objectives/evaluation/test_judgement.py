@@ -6,7 +6,7 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from anabranch.objectives.evaluation.judgement import MOST_CLASSES, MOST_MISTAKES, judge
+from anabranch.objectives.evaluation.classification import MOST_CLASSES, MOST_MISTAKES, judge
 from anabranch.objectives.evaluation.measures import classification_error
 from anabranch.types import Batch
 

@@ -6,8 +6,8 @@ from torch import Tensor
 
 from anabranch.data import Examples
 from anabranch.data.augmentation.rows import Augmented
-from anabranch.simulation.calibration import augmentation
-from anabranch.simulation.calibration.augmentation import augmentation_speed
+from anabranch.simulation.calibration import compute
+from anabranch.simulation.calibration.compute import augmentation_speed
 from anabranch.simulation.cluster import AugmentationSpeed, augmentation_seconds
 from anabranch.types import Batch
 
@@ -31,7 +31,7 @@ def test_the_speed_is_found_again(monkeypatch: pytest.MonkeyPatch) -> None:
 
     monkeypatch.setattr(Examples, "take", reading)
     monkeypatch.setattr(Augmented, "take", changing)
-    monkeypatch.setattr(augmentation, "perf_counter", lambda: now)
+    monkeypatch.setattr(compute, "perf_counter", lambda: now)
     found = augmentation_speed(rounds=1, seconds=1e-3)
     assert found.pixels_per_second == pytest.approx(KNOWN.pixels_per_second)
     assert found.elastic_pixels_per_second == pytest.approx(KNOWN.elastic_pixels_per_second)

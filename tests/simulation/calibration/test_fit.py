@@ -5,8 +5,8 @@ import math
 import numpy as np
 import pytest
 
+from anabranch.simulation.calibration.compute import FULL
 from anabranch.simulation.calibration.fit import Row, fit, fit_speed, fit_terms
-from anabranch.simulation.calibration.grid import FULL
 from anabranch.simulation.cluster import Speed, step_seconds
 
 TRUE = Speed(

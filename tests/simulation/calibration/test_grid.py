@@ -2,7 +2,7 @@
 
 import pytest
 
-from anabranch.simulation.calibration.grid import FULL, GRADIENTS, LONGEST, QUICK, Grid, Shape
+from anabranch.simulation.calibration.compute import FULL, GRADIENTS, LONGEST, QUICK, Grid, Shape
 
 
 def test_the_load_of_an_rbm_by_hand() -> None:

@@ -4,13 +4,23 @@ import pytest
 
 from anabranch.comm.base import Communicator
 from anabranch.comm.simulated import SimulatedWorld
-from anabranch.simulation.calibration.assemble import Computing
-from anabranch.simulation.calibration.assemble import cluster as assembled
-from anabranch.simulation.calibration.collectives import Table, collectives, interface_latency, tables
-from anabranch.simulation.calibration.contention import Alone, while_others_rest
+from anabranch.simulation.calibration.communication import (
+    Alone,
+    Places,
+    Table,
+    collectives,
+    fit_link,
+    interface_latency,
+    ping_pong,
+    places,
+    repeats,
+    tables,
+    while_others_rest,
+)
 from anabranch.simulation.calibration.fit import FittedSpeed
-from anabranch.simulation.calibration.links import Places, fit_link, ping_pong, places, repeats
 from anabranch.simulation.calibration.measurements import Measurements
+from anabranch.simulation.calibration.report import Computing
+from anabranch.simulation.calibration.report import cluster as assembled
 from anabranch.simulation.cluster import (
     AugmentationSpeed,
     Cluster,

@@ -7,12 +7,10 @@ from pathlib import Path
 import pytest
 
 from anabranch.errors import AnabranchError
-from anabranch.simulation.calibration.assemble import Computing, cluster, rounded
-from anabranch.simulation.calibration.contention import Contention
+from anabranch.simulation.calibration.communication import Contention, Places
 from anabranch.simulation.calibration.fit import FittedSpeed
-from anabranch.simulation.calibration.links import Places
 from anabranch.simulation.calibration.measurements import Measurements, averaged, measured, summed_up
-from anabranch.simulation.calibration.report import about, sentences
+from anabranch.simulation.calibration.report import Computing, about, cluster, rounded, sentences
 from anabranch.simulation.cluster import AugmentationSpeed, Link, Measured, Speed, load_cluster, slowdown, to_toml
 
 COMPUTING = Computing(

@@ -6,10 +6,19 @@ import torch
 from anabranch.comm.base import Communicator
 from anabranch.comm.simulated import SimulatedWorld
 from anabranch.comm.wrappers import Counting
-from anabranch.simulation.calibration.contention import Contention, contention
-from anabranch.simulation.calibration.grid import Case, Grid, Shape
-from anabranch.simulation.calibration.program import Thoroughness, computing, talking
-from anabranch.simulation.calibration.steps import CLASSES, EPOCH, WARM, examples, seconds_per_step, shard
+from anabranch.simulation.calibration.communication import Contention, contention
+from anabranch.simulation.calibration.compute import (
+    CLASSES,
+    EPOCH,
+    WARM,
+    Case,
+    Grid,
+    Shape,
+    examples,
+    seconds_per_step,
+    shard,
+)
+from anabranch.simulation.calibration.measurements import Thoroughness, computing, talking
 from anabranch.simulation.cluster import Cluster, Link, Network, NetworkCosts, Nodes, Placement
 
 SMALL = Shape("contrastive", (12, 8))

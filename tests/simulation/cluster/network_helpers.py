@@ -2,9 +2,8 @@
 
 from dataclasses import dataclass
 
-from anabranch.simulation.cluster.collectives.rounds import Round
+from anabranch.simulation.cluster.collectives import Round, Shape
 from anabranch.simulation.cluster.description import Allreduce, Cluster, Link, Measured, Network, Nodes
-from anabranch.simulation.cluster.shape import Shape
 
 INSIDE = Link(latency=1.0, bandwidth=16.0)
 BETWEEN = Link(latency=4.0, bandwidth=8.0)

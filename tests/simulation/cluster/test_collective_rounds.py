@@ -9,17 +9,19 @@ from hypothesis import strategies as st
 from network_helpers import BETWEEN, INSIDE, block, counted, flat, network
 
 from anabranch.errors import UsageError
-from anabranch.simulation.cluster.collectives.rounds import (
+from anabranch.simulation.cluster.collectives import (
     Round,
+    Shape,
+    Shapes,
     distances,
     exchange,
     fold,
     power_below,
     seconds,
+    shape_of,
     shift,
     tree,
 )
-from anabranch.simulation.cluster.shape import Shape, Shapes, shape_of
 
 BLOCKS = st.integers(2, 40).flatmap(lambda ranks: st.builds(block, st.just(ranks), st.integers(1, ranks)))
 

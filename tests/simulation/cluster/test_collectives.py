@@ -6,16 +6,18 @@ from hypothesis import strategies as st
 from network_helpers import block, cluster, flat, network
 
 from anabranch.errors import UsageError
-from anabranch.simulation.cluster.collectives.modes import OPERATIONS, interpolate, price
-from anabranch.simulation.cluster.collectives.operations import (
+from anabranch.simulation.cluster.collectives import (
+    OPERATIONS,
+    Shape,
     allgather_doubling,
     allgather_ring,
     binomial,
     bruck,
+    interpolate,
+    price,
     scatter_allgather,
 )
 from anabranch.simulation.cluster.description import Allreduce, Measured
-from anabranch.simulation.cluster.shape import Shape
 
 SHAPES = st.integers(1, 70).flatmap(lambda ranks: st.builds(block, st.just(ranks), st.integers(1, ranks)))
 NAMES = st.sampled_from(["allreduce", *OPERATIONS])

@@ -9,19 +9,22 @@ from hypothesis import given
 from hypothesis import strategies as st
 from network_helpers import block, flat, network
 
-from anabranch.simulation.cluster.collectives.allreduce import (
+from anabranch.simulation.cluster.collectives import (
     NATIVE,
+    SMALL,
     Algorithm,
+    Shape,
+    alone,
     cheapest,
+    chunked,
+    master,
+    ordered,
     rabenseifner,
     recursive_doubling,
     ring,
     trees,
 )
-from anabranch.simulation.cluster.collectives.modes import SMALL, chunked, master, ordered
-from anabranch.simulation.cluster.collectives.rounds import alone
 from anabranch.simulation.cluster.description import Link
-from anabranch.simulation.cluster.shape import Shape
 
 SHAPES = st.integers(2, 70).flatmap(lambda ranks: st.builds(block, st.just(ranks), st.integers(1, ranks)))
 SIZES = st.integers(0, 10**9)

@@ -7,7 +7,7 @@ import pytest
 
 from anabranch.comm import Fate
 from anabranch.simulation.cluster import Cluster, Failure, Link, Network, Nodes, Speed, fates, losses
-from anabranch.simulation.cluster.fate import slow_spells
+from anabranch.simulation.cluster.workers import slow_spells
 
 
 def cluster(*failures: Failure, seed: int = 0) -> Cluster:

@@ -10,7 +10,7 @@ from network_helpers import Block, cluster, network
 
 from anabranch.errors import UsageError
 from anabranch.simulation.cluster.description import Network
-from anabranch.simulation.cluster.network.costs import NetworkCosts, NetworkLinks
+from anabranch.simulation.cluster.network import NetworkCosts, NetworkLinks
 
 OPERATIONS = ("send", "get", "put", "accumulate", "fetch_add")
 

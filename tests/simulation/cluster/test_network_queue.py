@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from anabranch.simulation.cluster.network.transfer import Queue
+from anabranch.simulation.cluster.network import Queue
 
 WISHES = st.lists(st.tuples(st.integers(0, 50), st.integers(0, 10)), max_size=40)
 

@@ -5,7 +5,7 @@ import torch
 from network_helpers import Block, cluster, network
 
 from anabranch.comm import Account, SimulatedCommunicator, SimulatedWorld
-from anabranch.simulation.cluster.network.costs import NetworkCosts
+from anabranch.simulation.cluster.network import NetworkCosts
 
 COSTS = NetworkCosts(cluster(network(allreduce="cheapest")), Block(4, 2))
 

@@ -11,7 +11,7 @@ from torch import Tensor, nn
 
 import anabranch
 from anabranch.comm import SimulatedCommunicator, SimulatedWorld
-from anabranch.comm.failures import Fate
+from anabranch.comm.costs import Fate
 from anabranch.objectives import BackPropagation
 from anabranch.objectives.wrapped import Penalised
 from anabranch.optim import Rule

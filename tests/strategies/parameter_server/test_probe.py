@@ -7,8 +7,8 @@ import pytest
 from anabranch.comm import SimulatedCommunicator, SimulatedWorld
 from anabranch.comm.base import Communicator, Feature
 from anabranch.comm.wrappers import Counting
-from anabranch.strategies.parameter_server import probe as module
-from anabranch.strategies.parameter_server.probe import ProbeResult, probe
+from anabranch.strategies.parameter_server import onesided as module
+from anabranch.strategies.parameter_server.onesided import ProbeResult, probe
 
 
 class Windowless(Counting):

@@ -9,8 +9,7 @@ import torch
 from torch import Tensor
 
 from anabranch.comm import RankDied, SimulatedCommunicator, SimulatedWorld
-from anabranch.comm.costs import Costs, Transfer, ZeroCosts
-from anabranch.comm.failures import Fate
+from anabranch.comm.costs import Costs, Fate, Transfer, ZeroCosts
 from anabranch.errors import PeerLost, ReceiveTimeout
 from anabranch.objectives import Objective
 from anabranch.optim import Rule
@@ -21,8 +20,7 @@ from anabranch.strategies.parameter_server.partition import Partition, Piece, ha
 from anabranch.strategies.parameter_server.shard_server import ShardServer
 from anabranch.strategies.parameter_server.store import ShardStore
 from anabranch.strategies.parameter_server.tracker import TaskTracker, Worker
-from anabranch.strategies.parameter_server.traffic import WorkerTotals
-from anabranch.strategies.parameter_server.transport import FINISHED, PushInfo, TaskStatus
+from anabranch.strategies.parameter_server.transport import FINISHED, PushInfo, TaskStatus, WorkerTotals
 from anabranch.strategies.parameter_server.update import Add, Descend, Put, Update
 from anabranch.strategies.shard import SERVES
 from anabranch.testing.tasks import Quadratic, TrafficJournal, make_shard, train

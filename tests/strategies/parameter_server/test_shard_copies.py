@@ -5,7 +5,7 @@ import torch
 from torch import Tensor
 
 from anabranch.comm import SimulatedWorld
-from anabranch.comm.failures import RankDied
+from anabranch.comm.costs import RankDied
 from anabranch.comm.simulated import SimulatedCommunicator
 from anabranch.errors import PeerLost
 from anabranch.optim import Rule

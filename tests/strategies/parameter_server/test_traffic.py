@@ -6,7 +6,7 @@ from dataclasses import fields
 from hypothesis import given
 from hypothesis import strategies as st
 
-from anabranch.strategies.parameter_server.traffic import Traffic, WorkerTotals, added, gathered, mean
+from anabranch.strategies.parameter_server.transport import Traffic, WorkerTotals, added, gathered, mean
 
 EXACT = st.integers(0, 2**53)
 SECONDS = st.floats(0, 1e9)

@@ -1,14 +1,18 @@
-"""The user's training loop as a strategy sees it from its greenlet: an objective, an optimizer and a task."""
+"""Adapters that present the user's optimizer, gradient scaler and weight edits to a strategy."""
 
+import math
 import sys
-from collections.abc import Callable, Iterator, Sequence
-from itertools import chain
+from collections.abc import Callable, Container, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from itertools import accumulate, chain
 from types import SimpleNamespace
 from typing import Any, cast
 
 import torch
 from greenlet import GreenletExit, getcurrent
 from torch import Tensor, nn
+from torch.amp.grad_scaler import GradScaler, OptState
 from torch.optim import SGD, Optimizer
 
 from anabranch.comm.base import Communicator
@@ -177,3 +181,143 @@ class CheckedCommunicator:
         if name in self._exchanges:
             self._check()
         return getattr(self._comm, name)
+
+
+# Cooperation with `torch.amp.GradScaler`.
+#
+# A scaler that finds an overflow does not call `optimizer.step()`, so no step hook runs on that rank while the other
+# ranks wait for it. The only thing that `GradScaler.step` always does with an optimizer is to test its attribute
+# `_step_supports_amp_scaling`. `watching_scaler` turns that test into a hook, without changing its result.
+
+
+_ATTRIBUTE = "_step_supports_amp_scaling"
+
+
+@dataclass(frozen=True)
+class ScalerStep:
+    """A call of `scaler.step(optimizer)` that has not looked at the gradients yet.
+
+    Attributes:
+        fused: Whether the scaler calls `optimizer.step()` even after an overflow, and leaves skipping to the optimizer.
+    """
+
+    scaler: Any
+    optimizer: Optimizer
+    fused: bool
+
+    def unscale(self) -> bool:
+        """Unscale the gradients, unless the loop has done so. Return whether any is infinite or NaN."""
+        state, scale = self._state, self.scaler._scale
+        if state["stage"] is OptState.READY:  # `unscale_` would reject float16 gradients, which fused optimizers take
+            inverse, flag = scale.double().reciprocal().float(), torch.zeros_like(scale)
+            state["found_inf_per_device"] = self.scaler._unscale_grads_(self.optimizer, inverse, flag, self.fused)
+            state["stage"] = OptState.UNSCALED
+        return any(flag.item() for flag in state["found_inf_per_device"].values())
+
+    def report_overflow(self) -> None:
+        """Make the scaler skip this step and lower its scale."""
+        self._state["found_inf_per_device"][self.scaler._scale.device] = torch.ones_like(self.scaler._scale)
+
+    @property
+    def _state(self) -> dict[str, Any]:
+        state: dict[str, Any] = self.scaler._per_optimizer_states[id(self.optimizer)]
+        return state
+
+
+@contextmanager
+def watching_scaler(optimizer: Optimizer, hook: Callable[[ScalerStep], None]) -> Iterator[None]:
+    """Call `hook` whenever a `GradScaler` is about to step `optimizer`."""
+    previous = {name: value for name, value in vars(optimizer).items() if name == _ATTRIBUTE}
+    setattr(optimizer, _ATTRIBUTE, _Flag(hook, value=bool(getattr(optimizer, _ATTRIBUTE, False))))
+    try:
+        yield
+    finally:
+        delattr(optimizer, _ATTRIBUTE)
+        vars(optimizer).update(previous)
+
+
+class _Flag:
+    def __init__(self, hook: Callable[[ScalerStep], None], *, value: bool) -> None:
+        self._hook, self._value = hook, value
+
+    def __bool__(self) -> bool:
+        caller = sys._getframe(1)
+        if caller.f_code.co_name == "step" and isinstance(scaler := caller.f_locals.get("self"), GradScaler):
+            self._hook(ScalerStep(scaler, caller.f_locals["optimizer"], self._value))
+        return self._value
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return bool, (self._value,)
+
+
+# Detection of weights that the user loads between two optimizer steps.
+#
+# A strategy would take loaded weights for a huge update, and its outer optimizer would overshoot them. Keeping a full
+# copy to compare with would cost a model's worth of memory, so only a few elements of each parameter are watched.
+
+
+_SAMPLES = 16  # of each parameter
+_JUMP = 10  # in optimizer steps: smaller edits, such as clipping the weights, count as part of the local update
+
+
+class Edits:
+    """Watches the weights of `flat` between the steps of the optimizer that owns the parameters `optimized` (ids).
+
+    Attributes:
+        announced: Whether `load_state_dict` has been called since the last `clear`.
+        loaded: Whether weights have been replaced since the last `clear`.
+    """
+
+    def __init__(self, flat: FlatParameters, optimized: Container[int]) -> None:
+        self._weights = flat.weights
+        starts = accumulate((p.numel() for p in flat.parameters), initial=0)
+        samples = [
+            (start + offset, id(p) in optimized)
+            for start, p in zip(starts, flat.parameters, strict=False)
+            for offset in range(0, p.numel(), p.numel() // _SAMPLES + 1)
+        ]
+        device = self._weights.device
+        self._indices, self._optimized = (torch.tensor(column, device=device) for column in zip(*samples, strict=True))
+        self._threshold = torch.zeros((), device=device)
+        self.announced = self.loaded = False
+        self.remember()
+
+    def remember(self) -> None:
+        """Accept the present weights."""
+        self._sample = self._weights[self._indices]
+
+    def record_step(self) -> None:
+        """Measure the step that the optimizer has just made."""
+        self._threshold = _JUMP * (self._change() * self._optimized).max()
+
+    def record_exchange(self) -> None:
+        """Measure the step together with the strategy's update, which clipping may undo, and accept the result."""
+        self._threshold = self._threshold.maximum(2 * (self._change() * self._optimized).max())
+        self.remember()
+
+    def inspect(self, *, any_size: bool = False) -> None:
+        """Set `loaded` if the weights have jumped since `remember`, or with `any_size` if they have changed at all."""
+        change = self._change()
+        if self.announced:
+            self.loaded |= bool(change.any())
+        else:
+            self.loaded |= bool((change * self._optimized).max() > (0 if any_size else self._threshold))
+        self.remember()
+
+    def clear(self) -> None:
+        """Forget the edits so far."""
+        self.announced = self.loaded = False
+
+    def state(self) -> Tensor:
+        """Return what `restore` needs."""
+        return torch.tensor([self.announced, self.loaded, float(self._threshold)], dtype=torch.float64, device="cpu")
+
+    def restore(self, state: Tensor | None) -> None:
+        """Resume from `state`, if one was saved, and accept the present weights."""
+        announced, loaded, threshold = (0, 0, math.inf) if state is None else state.tolist()
+        self.announced, self.loaded = bool(announced), bool(loaded)
+        self._threshold = self._sample.real.new_tensor(threshold)
+        self.remember()
+
+    def _change(self) -> Tensor:
+        return (self._weights[self._indices] - self._sample).abs()

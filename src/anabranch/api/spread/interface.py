@@ -10,10 +10,15 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from anabranch.api.module import share_module
-from anabranch.api.spread.buffers import BufferBroadcast
-from anabranch.api.spread.consistency import check_same_weights
 from anabranch.api.spread.runner import Runner, Setup
-from anabranch.api.spread.wrappers import LoadHook, NoSyncHook, check_module, unwrap_optimizers
+from anabranch.api.spread.wrappers import (
+    BufferBroadcast,
+    LoadHook,
+    NoSyncHook,
+    check_module,
+    check_same_weights,
+    unwrap_optimizers,
+)
 from anabranch.comm.base import Communicator
 from anabranch.comm.processes import joined
 from anabranch.comm.tensors import share_text

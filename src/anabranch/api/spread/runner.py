@@ -15,11 +15,16 @@ from greenlet import greenlet
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from anabranch.api.spread.adapters import CheckedCommunicator, OwnLoop, OwnTask, sparse_parameters
-from anabranch.api.spread.buffers import BufferBroadcast
-from anabranch.api.spread.consistency import check_same_weights, find_differences
-from anabranch.api.spread.edits import Edits
-from anabranch.api.spread.scaler import ScalerStep, watching_scaler
+from anabranch.api.spread.adapters import (
+    CheckedCommunicator,
+    Edits,
+    OwnLoop,
+    OwnTask,
+    ScalerStep,
+    sparse_parameters,
+    watching_scaler,
+)
+from anabranch.api.spread.wrappers import BufferBroadcast, check_same_weights, find_differences
 from anabranch.comm.base import Communicator
 from anabranch.comm.staging import reaching
 from anabranch.errors import UsageError

@@ -5,8 +5,7 @@ import json
 import torch
 
 from anabranch.comm.base import Communicator
-from anabranch.simulation.calibration.collectives import operation_seconds
-from anabranch.simulation.calibration.links import ping_pong
+from anabranch.simulation.calibration.communication import operation_seconds, ping_pong
 
 LENGTH = 1000  # whole numbers up to that are exact in float32
 ALLREDUCE = 1_650_000  # numbers: the parameters of De Filippo De Grazia's network, 784-500-500-2000

@@ -10,9 +10,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from anabranch.cli.diagnostics.bounded import Ended, run_bounded
-from anabranch.cli.diagnostics.look import AS_ROOT
-from anabranch.cli.diagnostics.sights import Mpi, Mpirun, SelfTest
+from anabranch.cli.diagnostics.facts import Mpi, Mpirun, SelfTest
+from anabranch.cli.diagnostics.inspection import AS_ROOT, Ended, run_bounded
 from anabranch.utils.launch import mpirun_command
 
 TOTAL_SECONDS = 25.0  # for all of it, and a little more until the last process is killed

@@ -9,17 +9,16 @@ from typing import Concatenate, ParamSpec, TypeVar
 import torch
 from torch import Tensor
 
-from anabranch.comm import checks, records
+from anabranch.comm import checks
+from anabranch.comm import checks as records
 from anabranch.comm.abilities import Spent
 from anabranch.comm.base import Feature, Json, Op, Request, Window
 from anabranch.comm.mapped import open_shared
-from anabranch.comm.mpi.alarm import Alarm
 from anabranch.comm.mpi.buffers import buffer
-from anabranch.comm.mpi.failures import Failures, ulfm_is_live
+from anabranch.comm.mpi.failures import Alarm, Failures, ulfm_is_live
 from anabranch.comm.mpi.library import MPI
-from anabranch.comm.mpi.receive import Receiver
+from anabranch.comm.mpi.messages import Expected, Receiver, Stood, start_sending
 from anabranch.comm.mpi.reduce import Reducer
-from anabranch.comm.mpi.request import Expected, Stood, start_sending
 from anabranch.comm.mpi.window import open_window
 from anabranch.comm.shared_reduce import SharedReducer
 from anabranch.errors import Unsupported

@@ -3,8 +3,8 @@
 import os
 
 from anabranch.errors import no_mpi_library
+from anabranch.utils.files import DEV_SHM, choose_mpi_folder
 from anabranch.utils.launch_info import leave_step, local_ranks
-from anabranch.utils.shared_memory import DEV_SHM, choose_mpi_folder
 
 leave_step()
 

@@ -20,7 +20,7 @@ from anabranch.comm.mpi.failures import Failures
 from anabranch.comm.mpi.library import MPI
 from anabranch.comm.requests import Done
 from anabranch.errors import CommunicationError, flag
-from anabranch.utils.shared_memory import DEV_SHM, get_free_bytes
+from anabranch.utils.files import DEV_SHM, get_free_bytes
 
 _TYPES = {
     torch.float32: MPI.FLOAT,

@@ -5,8 +5,7 @@ import sys
 from contextlib import suppress
 
 from anabranch.comm.mpi import MpiCommunicator
-from anabranch.comm.mpi.alarm import Alarm, ends_within
-from anabranch.comm.mpi.failures import ulfm_is_live
+from anabranch.comm.mpi.failures import Alarm, ends_within, ulfm_is_live
 from anabranch.comm.mpi.library import MPI
 from anabranch.comm.processes import await_ranks
 from anabranch.comm.tensors import share_text

@@ -16,7 +16,7 @@ from typing import Protocol
 
 from greenlet import GreenletExit, getcurrent, greenlet
 
-from anabranch.comm.failures import Fate, RankDied
+from anabranch.comm.costs import Fate, RankDied
 from anabranch.comm.simulated import modes
 from anabranch.errors import DeadlockError
 

@@ -12,11 +12,11 @@ from typing import TypeVar, cast
 import torch
 from torch import Tensor
 
-from anabranch.comm import checks, records
+from anabranch.comm import checks
+from anabranch.comm import checks as records
 from anabranch.comm.abilities import Spent
 from anabranch.comm.base import Feature, Json, Op, Request, Window
-from anabranch.comm.costs import Costs, Links, ZeroCosts
-from anabranch.comm.failures import Fate
+from anabranch.comm.costs import Costs, Fate, Links, ZeroCosts
 from anabranch.comm.ledger import Account, Ledger
 from anabranch.comm.reduce import reduce_in_order
 from anabranch.comm.simulated.group import (
@@ -30,8 +30,7 @@ from anabranch.comm.simulated.group import (
     revoke,
     withdraw,
 )
-from anabranch.comm.simulated.mailbox import Expectation, Mailbox, Message
-from anabranch.comm.simulated.request import Receiving, Sending
+from anabranch.comm.simulated.messages import Expectation, Mailbox, Message, Receiving, Sending
 from anabranch.comm.simulated.scheduler import NO_FATES, Scheduler, Strand
 from anabranch.comm.simulated.window import Memories, SimulatedWindow
 from anabranch.errors import PeerLost, UsageError

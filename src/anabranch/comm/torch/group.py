@@ -1,18 +1,136 @@
-"""Process groups of Gloo, made without torch's global ones: a program may have its own beside them."""
+"""Gloo process groups and their rendezvous, independent of torch's global group."""
 
+import hashlib
+import json
 import os
+import platform
 import re
+import secrets
+import socket
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from datetime import timedelta
+from functools import cache
+from ipaddress import ip_address
 from typing import Any, Protocol, cast
 
 import torch
+import torch.distributed as dist
 from torch import Tensor
-from torch._C._distributed_c10d import PrefixStore, ProcessGroupGloo, Work
+from torch._C._distributed_c10d import FileStore, PrefixStore, ProcessGroupGloo, Store, Work
+from torch.distributed.rendezvous import rendezvous
 
-from anabranch.comm.torch.rendezvous import Rendezvous
+from anabranch.comm.processes import await_ranks
 from anabranch.errors import UsageError
+from anabranch.utils.launch_info import STORE, group_ranks, on_one_machine, torch_ranks
+
+# How processes find each other: a store that all reach, a roll call there, and the address at which each listens.
+
+
+LOOPBACK = "127.0.0.1"
+_NAMED = 8  # absent ranks in a sentence
+
+
+@dataclass(frozen=True)
+class Rendezvous:
+    """Of all processes, as one of them sees it.
+
+    Attributes:
+        store: in which no earlier rendezvous has left a key.
+        rank: of this process.
+        size: how many there are.
+        address: at which the others reach this one; empty where only its host's name is known.
+    """
+
+    store: Store
+    rank: int
+    size: int
+    address: str
+
+
+def meet() -> Rendezvous:
+    """Wait for all processes. Collective.
+
+    The store may outlive them, as torchrun's does over a restart. So each writes a new random word, and confirms the
+    list of all words that it reads: one that all have confirmed has no word of the dead.
+
+    Raises:
+        UsageError: they do not find each other.
+    """
+    store, rank, size = find_store()
+    address = "" if torch_ranks() and on_one_machine() else _own_address(store)
+    store.set(f"here {rank}", json.dumps([secrets.token_hex(8), platform.node(), address]))
+    roll: list[bytes] = []
+
+    def name() -> str:
+        return hashlib.sha256(b"".join(roll)).hexdigest()
+
+    def absent() -> str:
+        keys = [f"here {one}" for one in range(size)]
+        if store.check(keys):
+            roll[:] = store.multi_get(keys)
+            keys = [f"{name()} {one}" for one in range(size)]
+            store.set(keys[rank], "confirmed")
+            if store.check(keys):
+                return ""
+        return "rank " + ", ".join([str(one) for one, key in enumerate(keys) if not store.check([key])][:_NAMED])
+
+    try:
+        await_ranks(absent)
+    except RuntimeError as error:  # whoever keeps the store has ended
+        raise _not_found(error) from error
+    _, hosts, addresses = zip(*map(json.loads, roll), strict=True)
+    together = len(set(hosts)) == len(set(addresses)) == 1
+    return Rendezvous(PrefixStore(name(), store), rank, size, LOOPBACK if together else address or _towards(addresses))
+
+
+def find_store() -> tuple[Store, int, int]:
+    """That of the program's own process group, or else of the launcher; this process's rank, and how many there are.
+
+    Raises:
+        UsageError: it cannot be reached.
+    """
+    if size := group_ranks():
+        return PrefixStore("anabranch", dist.distributed_c10d._get_default_store()), dist.get_rank(), size
+    return _launchers_store()
+
+
+@cache  # rank 0 may be its server
+def _launchers_store() -> tuple[Store, int, int]:
+    if path := os.environ.get(STORE):
+        return FileStore(path, -1), int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
+    try:
+        return cast(tuple[Store, int, int], next(rendezvous("env://")))
+    except (RuntimeError, ValueError) as error:
+        raise _not_found(error) from error
+
+
+def _not_found(error: Exception) -> UsageError:
+    return UsageError(
+        f"the ranks do not find each other ({str(error).splitlines()[0]}): see that all make the same call, and that "
+        "MASTER_ADDR and MASTER_PORT name a machine and a port that all can reach."
+    )
+
+
+def _own_address(store: Store) -> str:
+    """That of this host's name, which Debian makes 127.0.1.1; or else the one from which the store is reached."""
+    while isinstance(store, PrefixStore):
+        store = store.underlying_store
+    return _towards([platform.node(), getattr(store, "host", ""), os.environ.get("MASTER_ADDR", "")])
+
+
+def _towards(hosts: Sequence[str]) -> str:
+    """This machine's address on the way to the first of `hosts` that is not reached by loopback; else nothing."""
+    for host in filter(None, hosts):
+        with suppress(OSError):
+            family, kind, _, _, place = socket.getaddrinfo(host, 1, type=socket.SOCK_DGRAM)[0]
+            with socket.socket(family, kind) as probe:
+                probe.connect(place)  # looks up the route, and sends nothing
+                if not ((own := ip_address(probe.getsockname()[0])).is_loopback or own.is_link_local):
+                    return str(own)
+    return ""
+
 
 INTERFACES = "GLOO_SOCKET_IFNAME"
 _UNUSED_TAG = 2**31 - 1

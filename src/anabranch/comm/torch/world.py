@@ -5,7 +5,7 @@ import sys
 from functools import cache
 
 from anabranch.comm.torch.communicator import TorchCommunicator
-from anabranch.comm.torch.rendezvous import find_store
+from anabranch.comm.torch.group import find_store
 from anabranch.errors import UsageError, flag
 from anabranch.utils.launch_info import group_ranks, torch_ranks
 

@@ -8,8 +8,7 @@ from pathlib import Path
 from typing import Literal, Protocol
 
 from anabranch.data.encoding import Encoding, Words
-from anabranch.data.origin import Origin
-from anabranch.data.tensors import Array
+from anabranch.data.tensors import Array, Origin
 
 Header = Literal["yes", "no"]
 """Whether a table of text has a row with the names of its columns."""

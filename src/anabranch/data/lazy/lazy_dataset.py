@@ -7,11 +7,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from anabranch.data.examples import Examples, check_finite, in_memory
-from anabranch.data.ids import cast_ids
-from anabranch.data.lazy.items import Items
+from anabranch.data.examples import Examples, cast_ids, check_finite, in_memory
 from anabranch.data.lazy.samples import Sample
-from anabranch.data.lazy.stream import Stream
+from anabranch.data.lazy.torch_datasets import Items, Stream
 from anabranch.data.tensors import Array, feature_tensor, tensor_of
 from anabranch.types import Batch
 

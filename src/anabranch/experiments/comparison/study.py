@@ -6,10 +6,9 @@ from dataclasses import dataclass
 
 from anabranch.errors import AnabranchError
 from anabranch.experiments.cell import Cell, Outcome
-from anabranch.experiments.comparison.cells import final_cell, tuning_cell
 from anabranch.experiments.comparison.curves import LearningCurve, learning_curve
 from anabranch.experiments.comparison.ranking import Place, Result, default_target, ranking
-from anabranch.experiments.comparison.terms import Contender, Terms
+from anabranch.experiments.comparison.terms import Contender, Terms, final_cell, tuning_cell
 from anabranch.strategies.catalogue import find
 
 Runs = Callable[[Sequence[Cell]], Mapping[str, Outcome]]

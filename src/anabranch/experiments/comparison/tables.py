@@ -7,8 +7,7 @@ from textwrap import wrap
 
 from anabranch.experiments.cell import Outcome
 from anabranch.experiments.comparison.curves import LearningCurve, learning_curve
-from anabranch.experiments.comparison.ranking import Place, Result, speed_up
-from anabranch.experiments.comparison.statistics import Interval, interval
+from anabranch.experiments.comparison.ranking import Interval, Place, Result, interval, speed_up
 from anabranch.experiments.comparison.study import Study, Trials
 from anabranch.experiments.comparison.terms import ALONE, Contender
 from anabranch.strategies import CATALOGUE

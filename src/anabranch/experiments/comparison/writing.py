@@ -14,10 +14,10 @@ from anabranch.experiments.comparison.terms import ALONE
 from anabranch.experiments.drawing import draw
 from anabranch.experiments.findings import Line, Panel, Picture, averages
 from anabranch.training.measure import DOUBT, Measure
+from anabranch.utils.cores import disturbance
 from anabranch.utils.environment import environment
 from anabranch.utils.files import write_json, write_text
 from anabranch.utils.formatting import counted
-from anabranch.utils.others import disturbance
 
 
 def write(study: Study, folder: Path) -> None:

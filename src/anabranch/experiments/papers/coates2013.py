@@ -1,7 +1,7 @@
 """Coates et al. 2013, "Deep learning with COTS HPC systems": one network for pictures on up to 64 GPUs.
 
 The paper shares out locally connected networks: as we remember it by the picture's area, so that each GPU asks its
-neighbours for the edges that it needs (`models/parallel/exchange.py`). Ours are such networks on simulated machines.
+neighbours for the edges that it needs (`models/parallel/layout.py`). Ours are such networks on simulated machines.
 What a step takes is timed without the mathematics, since a usual machine has no room for 11 billion weights; small
 networks are trained, to see that the cut changes nothing. Nothing is fitted to the paper.
 """

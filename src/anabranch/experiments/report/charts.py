@@ -16,8 +16,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from anabranch.experiments.report.colours import DARK, GREY, LIGHT
-from anabranch.experiments.report.page import Chart, Figure, Table
+from anabranch.experiments.report.page import DARK, GREY, LIGHT, Chart, Figure, Table
 from anabranch.utils.formatting import visible
 
 DASHES = ("solid", "dash", "dot", "dashdot", "longdash", "longdashdot")

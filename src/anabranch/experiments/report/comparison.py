@@ -8,7 +8,7 @@ from anabranch.experiments.report.charts import Axis, Series, apart, lines, name
 from anabranch.experiments.report.learning import epoch_axis
 from anabranch.experiments.report.page import Chart, Page, Section, Table, Tile
 from anabranch.experiments.report.records import Json, read_json
-from anabranch.experiments.report.setup import environment_table, pairs
+from anabranch.experiments.report.sections import environment_table, pairs
 from anabranch.training.measure import Measure, measure_of
 from anabranch.utils.formatting import counted
 

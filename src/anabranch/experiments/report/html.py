@@ -11,8 +11,7 @@ from jinja2 import Environment, PackageLoader, StrictUndefined
 
 from anabranch import __version__
 from anabranch.experiments.report.charts import THEMES, with_signs
-from anabranch.experiments.report.colours import meanings, paints
-from anabranch.experiments.report.page import Chart, Finding, Page, Picture, Table, Tags
+from anabranch.experiments.report.page import Chart, Finding, Page, Picture, Table, Tags, meanings, paints
 from anabranch.utils.formatting import visible
 
 KINDS: dict[type, str] = {Chart: "chart", Picture: "picture", Tags: "tags", Table: "table", Finding: "finding"}

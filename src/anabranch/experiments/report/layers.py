@@ -6,9 +6,8 @@ from collections.abc import Mapping, Sequence
 import numpy as np
 
 from anabranch.experiments.report.charts import shown
-from anabranch.experiments.report.colours import SIGNS
 from anabranch.experiments.report.images import WIDEST, Values, coloured, columns_for, grid, png, shown_size, signed
-from anabranch.experiments.report.page import Picture, Section, Table
+from anabranch.experiments.report.page import SIGNS, Picture, Section, Table
 from anabranch.experiments.report.records import Json, Run, read_tensors
 from anabranch.utils.formatting import counted
 

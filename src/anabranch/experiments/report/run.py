@@ -1,15 +1,168 @@
 """The page of one run."""
 
-from anabranch.experiments.report.asynchrony import asynchrony_section
-from anabranch.experiments.report.charts import shown
+from collections.abc import Sequence
+from pathlib import Path
+
+from anabranch.experiments.report.charts import Axis, Series, layout, lines, plain, shown
+from anabranch.experiments.report.images import png
 from anabranch.experiments.report.layers import layers_section
 from anabranch.experiments.report.learning import learning_section
-from anabranch.experiments.report.mistakes import mistakes_section
-from anabranch.experiments.report.page import Page, Section, Tile
-from anabranch.experiments.report.records import Json, Run
-from anabranch.experiments.report.setup import setup_section
-from anabranch.experiments.report.spending import time_section
-from anabranch.utils.formatting import counted, likelihood_lines, regression_text, seconds_text
+from anabranch.experiments.report.page import Badge, Chart, Figure, Page, Section, Table, Tags, Tile
+from anabranch.experiments.report.records import Json, Run, read_tensors
+from anabranch.experiments.report.sections import asynchrony_section, setup_section, time_section
+from anabranch.utils.formatting import amount, counted, likelihood_lines, regression_text, seconds_text
+
+# What the classifier took for what: the confusion matrix, and the examples about which it is most wrong.
+
+
+PLACES = {"file": "file", "line": "line of the table", "index": "index in the data"}  # as of `data.origin`
+MOST_WRITTEN = 20  # classes of a matrix whose cells have room for their counts
+SIDE = 440  # pixels
+
+
+def mistakes_section(run: Run) -> Section:
+    """The classifier's mistakes."""
+    found = run.evaluation
+    if found and "regression" in found:
+        return regression_section(found, run.held_out)
+    if found is None or "confusion" not in found:
+        return Section("mistakes", "What it mistook", (reason(run),))
+    parts: list[Chart | Tags | Table] = []
+    names = found.get("class_names")  # None of runs of release 0.1.0
+    if found["confusion"]:
+        parts.append(confusion_chart(found["confusion"], names))
+    if found.get("scores") and names:
+        columns = [["-" if one is None else f"{one:.3f}" for one in scores] for scores in found["scores"].values()]
+        caption = "Scores of each class" + ("" if found["auc"] is None else f"; AUC {found['auc']:.3f}")
+        parts.append(Table(caption, ("class", "precision", "recall", "F1"), tuple(zip(names, *columns, strict=True))))
+    mistakes = [
+        one | ({key: names[one[key]] for key in ("label", "predicted")} if names else {}) for one in found["mistakes"]
+    ]
+    parts += worst(run.folder, mistakes, run.held_out)
+    right = found["examples"] - found["wrong"]
+    examples = f"{found['examples']:,} {run.held_out} examples"
+    text = f"Of {examples}, {right:,} were classified rightly and {found['wrong']:,} were not."
+    return Section("mistakes", "What it mistook", (text,), tuple(parts))
+
+
+def regression_section(found: Json, part: str) -> Section:
+    """Predictions against their targets, and the worst of them."""
+    targets, predicted = zip(*sorted(found["pairs"]), strict=True)
+    ends = [targets[0], targets[-1]]
+    series = [
+        Series(f"{part} examples", targets, predicted),
+        Series("exact", ends, ends, reference=True, straight=True),
+    ]
+    chart = lines(
+        "predictions",
+        "Predictions and their targets",
+        f"Of {len(targets)} examples.",
+        series,
+        Axis("target"),
+        Axis("prediction"),
+    )
+    chart.figure["data"][0]["mode"], chart.figure["layout"]["hovermode"] = "markers", "closest"
+    place = next((name for name in PLACES if name in found["mistakes"][0]), "row")
+    rows = tuple((str(one[place]), amount(one["label"]), amount(one["predicted"])) for one in found["mistakes"])
+    table = _with_cells(
+        Table("The worst mistakes", (PLACES.get(place, place), "is", "predicted"), rows), found["mistakes"]
+    )
+    text = f"Of {found['examples']:,} {part} examples: {regression_text(found['regression'])}."
+    return Section("mistakes", "What it mistook", (text,), (chart, table))
+
+
+def _with_cells(table: Table, mistakes: Sequence[Json]) -> Table:
+    """With the columns of the data, where the run has kept them."""
+    cells = [one.get("cells", {}) for one in mistakes]
+    rows = tuple((*row, *own.values()) for row, own in zip(table.rows, cells, strict=True))
+    return Table(table.caption, (*table.heads, *(cells[0] if cells else ())), rows)
+
+
+def reason(run: Run) -> str:
+    """Why there is nothing to show."""
+    if run.evaluation is not None:
+        return "Nothing was classified: the run was unsupervised, or the data have no labels."
+    if run.summary is None:
+        return "The run has not ended: it will be evaluated then."
+    return (
+        "This run was made by an earlier version, which kept no evaluation.json: run it again to see its confusion "
+        "matrix and its worst mistakes."
+    )
+
+
+def confusion_chart(confusion: Sequence[Sequence[int]], names: Sequence[str] | None = None) -> Chart:
+    """The counts [own class, predicted class], by the classes' names.
+
+    The template has one scale for the mistakes, and grey for the rest.
+    """
+    classes = list(names or map(str, range(len(confusion))))
+    wrong = [[None if i == j or not n else n for j, n in enumerate(row)] for i, row in enumerate(confusion)]
+    right = [[n if i == j else None for j, n in enumerate(row)] for i, row in enumerate(confusion)]
+    written = len(classes) <= MOST_WRITTEN
+    shape = layout(Axis("predicted class"), Axis("true class")) | {"height": SIDE, "hovermode": "closest"}
+    shape["xaxis"] |= {"type": "category", "showgrid": False, "side": "bottom", "constrain": "domain"}
+    shape["yaxis"] |= {"type": "category", "showgrid": False, "autorange": "reversed", "constrain": "domain"}
+    traces = [_cells("mistakes", wrong, classes, written), _cells("right", right, classes, written)]
+    note = "Rows are what they are, columns what they were taken for. Colour shows mistakes; grey cells are right."
+    rows = tuple((name, *map(str, row)) for name, row in zip(classes, confusion, strict=True))
+    table = Table("Confusion matrix: rows are the classes, columns what they were taken for", ("is", *classes), rows)
+    return Chart("confusion", "Confusion matrix", note, {"data": traces, "layout": shape}, table)
+
+
+def worst(folder: Path, mistakes: Sequence[Json], part: str) -> list[Tags | Table]:
+    """The worst mistakes in this `part` of the data: a table, and their images if they are some."""
+    place = next((name for name in PLACES if mistakes and name in mistakes[0]), None)  # earlier runs kept none
+    keys = [key for key in ("row", place, "label", "predicted") if key]
+    rows = [(*(str(one[key]) for key in keys), *map(_chance, _probabilities(one))) for one in mistakes]
+    where = (f"row of the {part} set", *([PLACES[place]] if place else []))
+    heads = (*where, "is", "taken for", "with probability", "probability of its own class")
+    table = _with_cells(Table("The worst mistakes", heads, tuple(rows)), mistakes)
+    images = read_tensors(folder / "pictures.safetensors", ("mistakes",)).get("mistakes")
+    if images is None or not len(images):
+        return [table] if place else []
+    tags = [
+        Badge(
+            f"a {one['label']} that was taken for a {one['predicted']}",
+            png(image),
+            (f"{one['label']} → {one['predicted']}", _chance(one["probability"]), *_name(one)),
+        )
+        for one, image in zip(mistakes, images, strict=True)
+    ]
+    note = "What it is → what it was taken for, and how sure the classifier was of that. The worst come first."
+    return [Tags("The worst mistakes", note, tuple(tags), table)]
+
+
+def _cells(name: str, counts: Sequence[Sequence[int | None]], classes: Sequence[str], written: bool) -> Figure:
+    labels = [plain(name) for name in classes]
+    text = {"text": [["" if n is None else shown(n) for n in row] for row in counts], "texttemplate": "%{text}"}
+    return {
+        "type": "heatmap",
+        "name": name,
+        "x": labels,
+        "y": labels,
+        "z": [list(row) for row in counts],
+        "xgap": 1,
+        "ygap": 1,
+        "zmin": 0,
+        "zmax": max((n for row in counts for n in row if n), default=1),
+        "showscale": False,
+        "hoverongaps": False,
+        "hovertemplate": "is %{y}, taken for %{x}: %{z}<extra></extra>",
+        **(text if written else {}),
+    }
+
+
+def _name(one: Json) -> tuple[str, ...]:
+    """Of its file, without the folders."""
+    return (Path(one["file"]).name,) if "file" in one else ()
+
+
+def _probabilities(one: Json) -> tuple[float, float]:
+    return one["probability"], one["own_probability"]
+
+
+def _chance(probability: float) -> str:
+    return f"{100 * probability:.1f} %"
 
 
 def run_page(run: Run) -> Page:

@@ -5,12 +5,11 @@ from pathlib import Path
 from typing import Any
 
 from anabranch.errors import UsageError
-from anabranch.experiments.report.asynchrony import staleness_charts
 from anabranch.experiments.report.charts import Axis, Series, named_bars, shown
 from anabranch.experiments.report.learning import error_axis, learning_section, short, time_charts
 from anabranch.experiments.report.page import Chart, Page, Section, Table, Tile
 from anabranch.experiments.report.records import Run, held_out, is_run, read_run
-from anabranch.experiments.report.setup import written
+from anabranch.experiments.report.sections import staleness_charts, written
 from anabranch.experiments.report.simulation import is_simulation
 from anabranch.utils.formatting import counted, seconds_text
 

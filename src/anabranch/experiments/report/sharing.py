@@ -5,8 +5,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from anabranch.experiments.report.charts import Axis, Series, lines, named_bars, shown
-from anabranch.experiments.report.colours import GREEN, VIOLET
-from anabranch.experiments.report.page import Chart, Page, Picture, Section, Table, Tile
+from anabranch.experiments.report.page import GREEN, VIOLET, Chart, Page, Picture, Section, Table, Tile
 from anabranch.experiments.report.records import Json, read_json, read_toml
 from anabranch.experiments.report.simulation import cluster_section, drawn, time_line
 from anabranch.training.reading import damaged

@@ -5,16 +5,13 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from anabranch.experiments.report.asynchrony import staleness_charts
 from anabranch.experiments.report.charts import Axis, Series, apart, lines, shown
-from anabranch.experiments.report.colours import BLUE, VERMILLION, YELLOW
 from anabranch.experiments.report.images import size_of
 from anabranch.experiments.report.learning import epoch_charts, test_error_charts, time_charts
-from anabranch.experiments.report.page import Chart, Page, Picture, Section, Table, Tile
+from anabranch.experiments.report.page import BLUE, VERMILLION, YELLOW, Chart, Page, Picture, Section, Table, Tile
 from anabranch.experiments.report.records import Json, Run, held_out, read_json, read_run, read_toml
-from anabranch.experiments.report.setup import pairs, setup_section
-from anabranch.experiments.report.spending import share_chart
-from anabranch.simulation.relative import FINISHED, Row, base_workers, captions, place, relative
+from anabranch.experiments.report.sections import pairs, setup_section, share_chart, staleness_charts
+from anabranch.simulation.sweep import FINISHED, Row, base_workers, captions, place, relative
 from anabranch.utils.formatting import counted, digits, seconds_text
 
 WIDEST = 1072  # CSS pixels of the page

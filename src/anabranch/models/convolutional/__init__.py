@@ -1,8 +1,8 @@
 """Convolutional networks: a short text that describes one, its layers, and LeNet-5 as its paper has it."""
 
-from anabranch.models.convolutional.description import Convolutional
-from anabranch.models.convolutional.layers import (
+from anabranch.models.convolutional.description import (
     Convolution,
+    Convolutional,
     Dropout,
     FullyConnected,
     Layer,
@@ -10,7 +10,7 @@ from anabranch.models.convolutional.layers import (
     Pool,
     parse,
 )
-from anabranch.models.convolutional.layers import Shape as Shape
+from anabranch.models.convolutional.description import Shape as Shape
 from anabranch.models.convolutional.lenet5 import lenet5
 from anabranch.models.convolutional.network import ConvolutionalNetwork, network
 

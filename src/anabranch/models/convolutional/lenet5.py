@@ -20,7 +20,7 @@ import torch
 from torch import Tensor, nn
 
 from anabranch.errors import UsageError
-from anabranch.models.convolutional.layers import Shape
+from anabranch.models.convolutional.description import Shape
 from anabranch.models.convolutional.modules import Codes, Contrast, PartialConvolution, ScaledTanh, Subsampling
 from anabranch.models.flat import flat_parameters, without_values
 

@@ -8,9 +8,9 @@ import torch
 from torch import nn
 
 from anabranch.errors import UsageError
-from anabranch.models.convolutional.description import Convolutional
-from anabranch.models.convolutional.layers import (
+from anabranch.models.convolutional.description import (
     Convolution,
+    Convolutional,
     Dropout,
     FullyConnected,
     Layer,

@@ -24,9 +24,8 @@ from torch import Tensor, nn
 from anabranch.comm.base import Communicator
 from anabranch.errors import UsageError, flag
 from anabranch.models.flat import trained_parameters
-from anabranch.models.parallel.exchange import Exchange
 from anabranch.models.parallel.layers import part_of
-from anabranch.models.parallel.layout import UNITS, Box, Layout, given_to, lengths, within
+from anabranch.models.parallel.layout import UNITS, Box, Exchange, Layout, given_to, lengths, within
 from anabranch.models.parallel.pieces import Pieces
 from anabranch.models.parallel.plan import SplitPlan, Stage
 from anabranch.seeding import global_generators

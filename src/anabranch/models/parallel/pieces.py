@@ -7,8 +7,7 @@ import torch
 from torch import Tensor
 
 from anabranch.comm.base import Communicator
-from anabranch.models.parallel.cells import Cell
-from anabranch.models.parallel.plan import SplitPlan
+from anabranch.models.parallel.plan import Cell, SplitPlan
 
 TAG = 7302
 Room = Callable[..., Tensor]

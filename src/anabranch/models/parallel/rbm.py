@@ -8,8 +8,7 @@ from torch import Tensor, nn
 
 from anabranch.comm.abilities import offstage
 from anabranch.comm.base import Communicator
-from anabranch.models.parallel.exchange import Exchange
-from anabranch.models.parallel.layout import UNITS, WORD, Layout, evenly, given_to
+from anabranch.models.parallel.layout import UNITS, WORD, Exchange, Layout, evenly, given_to
 from anabranch.models.parallel.pieces import Piece, Pieces
 from anabranch.models.rbm import RBM
 

@@ -23,7 +23,7 @@ from torch.nn import functional as F
 
 from anabranch.data.progress import with_progress
 from anabranch.errors import UsageError
-from anabranch.kernels.partition import sum_softplus
+from anabranch.kernels.units import sum_softplus
 from anabranch.models.gibbs import Gibbs
 from anabranch.models.rbm import RBM
 from anabranch.utils.torch_modes import with_default_modes

@@ -9,7 +9,7 @@ from torch import Tensor, nn
 
 from anabranch.data import Scaling
 from anabranch.models.modes import evaluating
-from anabranch.objectives.evaluation.judgement import MOST_MISTAKES
+from anabranch.objectives.evaluation.classification import MOST_MISTAKES
 from anabranch.types import Batch
 
 _DRAWN = 500  # examples in a chart

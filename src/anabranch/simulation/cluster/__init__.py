@@ -4,18 +4,17 @@ from anabranch.simulation.cluster.compute import Load, augmentation_seconds, slo
 from anabranch.simulation.cluster.description import (
     AugmentationSpeed,
     Cluster,
+    Failure,
     Link,
     Measured,
     Network,
     Nodes,
     Speed,
+    Straggling,
 )
-from anabranch.simulation.cluster.disturbances import Failure, Straggling
-from anabranch.simulation.cluster.fate import fates, losses
-from anabranch.simulation.cluster.network.costs import NetworkCosts
-from anabranch.simulation.cluster.pace import Pace
-from anabranch.simulation.cluster.placement import Placement
+from anabranch.simulation.cluster.network import NetworkCosts
 from anabranch.simulation.cluster.toml import load_cluster, to_toml
+from anabranch.simulation.cluster.workers import Pace, Placement, fates, losses
 
 __all__ = [
     "AugmentationSpeed",

@@ -9,7 +9,7 @@ from typing import Any
 import tomli_w
 
 from anabranch.errors import CheckpointError, UsageError, unknown_name
-from anabranch.simulation.cluster.collectives.modes import OPERATIONS
+from anabranch.simulation.cluster.collectives import OPERATIONS
 from anabranch.simulation.cluster.description import Cluster
 from anabranch.simulation.cluster.tables import build, tables
 from anabranch.utils.toml import read_tables

@@ -1,8 +1,8 @@
 """A minimisation whose gradients many workers compute: one coordinates, some hold the vectors, the others work."""
 
 from anabranch.strategies.batch.coordinator import coordinate
-from anabranch.strategies.batch.holder import hold_shard
-from anabranch.strategies.batch.plan import Minimisation
+from anabranch.strategies.batch.protocol import Minimisation
+from anabranch.strategies.batch.shards import hold_shard
 from anabranch.strategies.batch.worker import work
 
 __all__ = ["Minimisation", "coordinate", "hold_shard", "work"]

@@ -7,11 +7,9 @@ import torch
 from anabranch.comm.base import Communicator, Request
 from anabranch.comm.requests import Every
 from anabranch.seeding import derive_seed
-from anabranch.strategies.batch.messages import BatchTag, OrderKind, ReportKind, WorkOrder, WorkReport
-from anabranch.strategies.batch.plan import Minimisation
+from anabranch.strategies.batch.protocol import BatchTag, Minimisation, OrderKind, ReportKind, WorkOrder, WorkReport
 from anabranch.strategies.parameter_server.messages import Final
-from anabranch.strategies.parameter_server.traffic import WorkerTotals
-from anabranch.strategies.parameter_server.transport import SIGNALLED
+from anabranch.strategies.parameter_server.transport import SIGNALLED, WorkerTotals
 from anabranch.strategies.shard import Renewed, rows_in
 from anabranch.strategies.task import Task
 

@@ -12,8 +12,7 @@ from anabranch.comm.requests import Every
 from anabranch.objectives.factors import SufficientFactors
 from anabranch.strategies.parameter_server.connection import Arriving, Connection, Hearing
 from anabranch.strategies.parameter_server.messages import Final, Kind, RequestHeader, Tag, packed
-from anabranch.strategies.parameter_server.traffic import WorkerTotals
-from anabranch.strategies.parameter_server.transport import PushInfo
+from anabranch.strategies.parameter_server.transport import PushInfo, WorkerTotals
 
 
 class Client(Connection):

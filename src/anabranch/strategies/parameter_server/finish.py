@@ -10,8 +10,7 @@ from torch import Tensor
 
 from anabranch.comm.base import Communicator
 from anabranch.comm.tensors import share_text
-from anabranch.strategies.parameter_server.ending import handed_in, keep_unsent, without_workers
-from anabranch.strategies.parameter_server.epochs import EpochTracker
+from anabranch.strategies.parameter_server.epochs import EpochTracker, handed_in, keep_unsent, without_workers
 from anabranch.strategies.parameter_server.meeting import SNAPSHOT, Membership, together
 from anabranch.strategies.parameter_server.messages import Tag
 from anabranch.strategies.parameter_server.outbox import Outbox

@@ -11,9 +11,8 @@ from torch import Tensor
 from anabranch.comm.base import Communicator, Feature
 from anabranch.comm.tensors import share_tensors, share_text
 from anabranch.errors import PeerLost
-from anabranch.strategies.parameter_server.ending import handed_back
-from anabranch.strategies.parameter_server.epochs import EpochTracker
-from anabranch.strategies.parameter_server.neighbours import find_neighbours
+from anabranch.strategies.parameter_server.epochs import EpochTracker, handed_back
+from anabranch.strategies.parameter_server.hosting import find_neighbours
 from anabranch.strategies.parameter_server.plan import Plan
 from anabranch.strategies.parameter_server.replicated.holders import AllCopiesLost
 from anabranch.strategies.parameter_server.replicated.messages import Parcel

@@ -14,10 +14,17 @@ from anabranch.comm.base import Communicator, Feature, Json
 from anabranch.errors import PeerLost
 from anabranch.strategies.parameter_server.client import Client
 from anabranch.strategies.parameter_server.encoder import Encoder
-from anabranch.strategies.parameter_server.ending import handed_back, keep_unsent, share_ending, without_workers
-from anabranch.strategies.parameter_server.epochs import EpochTracker, Paces, Totals
+from anabranch.strategies.parameter_server.epochs import (
+    EpochTracker,
+    Paces,
+    Totals,
+    handed_back,
+    keep_unsent,
+    share_ending,
+    without_workers,
+)
+from anabranch.strategies.parameter_server.hosting import find_neighbours
 from anabranch.strategies.parameter_server.messages import Answer, EpochAnswer, Final, Kind, RequestHeader
-from anabranch.strategies.parameter_server.neighbours import find_neighbours
 from anabranch.strategies.parameter_server.partition import Partition, partition
 from anabranch.strategies.parameter_server.plan import Plan, Work
 from anabranch.strategies.parameter_server.quorum import quorum_of

@@ -14,7 +14,7 @@ from anabranch.strategies.parameter_server.messages import Answer, Final, Kind, 
 from anabranch.strategies.parameter_server.partition import Partition, Piece
 from anabranch.strategies.parameter_server.store import ShardStore
 from anabranch.strategies.parameter_server.tracker import TaskTracker, Waiting, Worker
-from anabranch.strategies.parameter_server.traffic import WorkerTotals
+from anabranch.strategies.parameter_server.transport import WorkerTotals
 
 
 class ShardServer:

@@ -13,14 +13,12 @@ from torch import Tensor
 
 from anabranch.comm.base import Communicator, Json
 from anabranch.strategies.judged import lent
-from anabranch.strategies.parameter_server.ending import share_ending
-from anabranch.strategies.parameter_server.epochs import EpochTracker, Paces, Totals
+from anabranch.strategies.parameter_server.epochs import EpochTracker, Paces, Totals, share_ending
 from anabranch.strategies.parameter_server.onesided import OneSided, opened
 from anabranch.strategies.parameter_server.partition import partition
 from anabranch.strategies.parameter_server.plan import Plan, Work
 from anabranch.strategies.parameter_server.replica import Replica
-from anabranch.strategies.parameter_server.traffic import WorkerTotals, gathered
-from anabranch.strategies.parameter_server.transport import SIGNALLED
+from anabranch.strategies.parameter_server.transport import SIGNALLED, WorkerTotals, gathered
 from anabranch.strategies.parameter_server.update import Descend
 from anabranch.strategies.task import Task
 from anabranch.types import Step

@@ -12,11 +12,11 @@ from anabranch.errors import UsageError, flag, unknown_name
 from anabranch.optim import WEIGHT_DECAY, Decay, Rule, RuleName, Schedule
 from anabranch.strategies import Convergence, FixedEpochs, Patience, Stopping
 from anabranch.strategies.catalogue import find
-from anabranch.training.config.schema import FineTuningOptions, Kept, StopRule, TrainingOptions
-from anabranch.training.config.steps import (
+from anabranch.training.config.defaults import (
     StepRules,
     fitting_batch,
 )
+from anabranch.training.config.schema import FineTuningOptions, Kept, StopRule, TrainingOptions
 from anabranch.utils.fields import Usual
 
 _MOMENTUM, _EARLY_MOMENTUM = 0.9, 0.5  # Hinton's guide, section 9

@@ -11,19 +11,18 @@ import tyro
 from anabranch.data import TODAY, Rules, Scale
 from anabranch.data.augmentation.description import Augmentation
 from anabranch.data.formats.content import Header
+from anabranch.data.labels import Problem
 from anabranch.data.scaling import Binary
-from anabranch.data.targets import Problem
 from anabranch.models import Activation, Start, VisibleUnits
 from anabranch.objectives import Outputs, Precision
 from anabranch.objectives.numerics import Numerics
 from anabranch.optim import WEIGHT_DECAY, Decay, RuleName, Schedule
 from anabranch.strategies.catalogue import Options, find
 from anabranch.training.config.declaration import Terms, setting
-from anabranch.training.config.layout import RankLayout
 from anabranch.training.config.model import PROGRAM, ModelDescription
 from anabranch.training.config.parallel import ParallelOptions as ParallelOptions
+from anabranch.training.config.parallel import RankLayout, plain_strategies
 from anabranch.training.config.parallel import World as World
-from anabranch.training.config.parallel import plain_strategies
 from anabranch.utils.fields import Usual
 from anabranch.utils.formatting import separated
 

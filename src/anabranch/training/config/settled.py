@@ -1,12 +1,10 @@
-"""What a run's options leave open, decided by what is trained: see `anabranch.training.config.steps`."""
+"""What a run's options leave open, decided by what is trained: see `anabranch.training.config.defaults`."""
 
 from dataclasses import replace
 from typing import Any
 
 from anabranch.strategies.catalogue import find
-from anabranch.training.config.phase import PhaseOptions
-from anabranch.training.config.schema import Config, FineTuningOptions, ModelOptions, ParallelOptions, TrainingOptions
-from anabranch.training.config.steps import (
+from anabranch.training.config.defaults import (
     BOLD_STD,
     CAUTIOUS_RATE,
     EAGER_STD,
@@ -17,6 +15,8 @@ from anabranch.training.config.steps import (
     RBMStepRules,
     StepRules,
 )
+from anabranch.training.config.phase import PhaseOptions
+from anabranch.training.config.schema import Config, FineTuningOptions, ModelOptions, ParallelOptions, TrainingOptions
 from anabranch.utils.fields import Usual
 from anabranch.utils.formatting import counted
 

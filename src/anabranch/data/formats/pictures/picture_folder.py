@@ -16,8 +16,7 @@ from anabranch.data.formats.pictures.picture_names import (
     pictures_in,
     subfolders,
 )
-from anabranch.data.origin import Origin
-from anabranch.data.tensors import Array
+from anabranch.data.tensors import Array, Origin
 from anabranch.errors import UsageError, flag
 
 _PARTS = {

@@ -21,10 +21,9 @@ from anabranch.data.formats.tables.layout import TableLayout, lines_of, records,
 from anabranch.data.formats.tables.numerals import is_number
 from anabranch.data.formats.tables.table import Table, shrunk
 from anabranch.data.formats.tables.text import BLOCK, LEGACY, blocks, encoding_of, reading, uncompressed
-from anabranch.data.origin import Origin
 from anabranch.data.progress import with_progress
 from anabranch.data.spelling import places
-from anabranch.data.tensors import Array
+from anabranch.data.tensors import Array, Origin
 from anabranch.errors import DataError
 from anabranch.utils.formatting import counted
 

@@ -14,7 +14,7 @@ from anabranch.experiments.findings import Findings, Known, whole
 from anabranch.experiments.paper import Repeats, Scope
 from anabranch.experiments.papers.degrazia2012 import tables as tables
 from anabranch.experiments.papers.degrazia2012.cells import EPOCHS, Extent, Recipe, all_cells, epochs_of_layers
-from anabranch.experiments.papers.degrazia2012.pictures import all_pictures
+from anabranch.experiments.papers.degrazia2012.tables import all_pictures
 from anabranch.objectives import Precision
 
 FALLING = ("--schedule", "cosine")  # the learning rate, to zero

@@ -6,10 +6,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from anabranch.experiments.cell import Cell, Outcome
+from anabranch.experiments.cell import MODULE, Cell, Outcome
 from anabranch.experiments.findings import Comparison, Entry, Findings, Line, Panel, Picture, whole
 from anabranch.experiments.paper import Repeats, Scope
-from anabranch.experiments.processes import MODULE
 from anabranch.objectives import Precision
 
 Methods = Mapping[str, dict[str, Any]]

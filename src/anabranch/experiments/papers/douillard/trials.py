@@ -3,23 +3,136 @@
 import json
 import math
 import sys
-from collections.abc import Callable
+import sysconfig
+from collections.abc import Callable, Sequence
 from dataclasses import replace
+from functools import cache
 from pathlib import Path
 from typing import Any
 
 import torch
+from torch import Tensor, nn
+from torch.nn import functional as F
+from torch.utils.data import Dataset
 
 from anabranch.api.fit import fit
 from anabranch.comm.simulated import SimulatedCommunicator, SimulatedWorld
-from anabranch.experiments.papers.douillard.decoder import Decoder, cross_entropy
-from anabranch.experiments.papers.douillard.text import Windows, sources, spread
 from anabranch.optim import DEFAULT_RULE, Rule
-from anabranch.simulation.charged import Charged, Uncomputed
 from anabranch.simulation.cluster import Cluster, Failure, Link, NetworkCosts, Pace, Placement, Straggling, load_cluster
+from anabranch.simulation.cost_wrappers import Charged, Uncomputed
 from anabranch.simulation.timing import Lengths
 from anabranch.strategies import FixedEpochs, Shard, Task, strategy
 from anabranch.utils.files import make_folder, write_json
+
+BYTES = 256
+START = 0.02  # standard deviation of the initial weights
+
+
+class Decoder(nn.Module):
+    """From bytes [batch, time] to logits of each next one [batch, time, 256]. Normalised before each part (pre-norm).
+
+    Args:
+        width: of the stream.
+        layers: of attention, each with its perceptron.
+        heads: of attention.
+        length: the most bytes of a window.
+    """
+
+    def __init__(self, width: int, layers: int, heads: int, length: int) -> None:
+        super().__init__()
+        self.bytes, self.places = nn.Embedding(BYTES, width), nn.Embedding(length, width)
+        self.layers = nn.Sequential(*(Layer(width, heads) for _ in range(layers)))
+        self.norm, self.top = nn.LayerNorm(width), nn.Linear(width, BYTES, bias=False)
+        for name, parameter in self.named_parameters():
+            if parameter.dim() > 1:
+                # What is added to the stream begins the smaller, the more layers add to it (Radford et al. 2019).
+                nn.init.normal_(parameter, std=START / (2 * layers) ** 0.5 if name.endswith("out.weight") else START)
+
+    def forward(self, x: Tensor) -> Tensor:
+        """Logits of the byte after each of `x` [batch, time] int64."""
+        stream = self.bytes(x) + self.places(torch.arange(x.shape[1], device=x.device))
+        logits: Tensor = self.top(self.norm(self.layers(stream)))
+        return logits
+
+
+class Layer(nn.Module):
+    """Causal attention, and a perceptron for each byte; both add to the stream [batch, time, width]."""
+
+    def __init__(self, width: int, heads: int) -> None:
+        super().__init__()
+        self.heads = heads
+        self.attention_norm, self.perceptron_norm = nn.LayerNorm(width), nn.LayerNorm(width)
+        self.queries_keys_values, self.attention_out = nn.Linear(width, 3 * width), nn.Linear(width, width)
+        self.perceptron_in, self.perceptron_out = nn.Linear(width, 4 * width), nn.Linear(4 * width, width)
+
+    def forward(self, stream: Tensor) -> Tensor:
+        """The stream with what this layer adds."""
+        batch, time, width = stream.shape
+        joined = self.queries_keys_values(self.attention_norm(stream))
+        q, k, v = joined.view(batch, time, 3, self.heads, -1).permute(2, 0, 3, 1, 4)
+        heard = F.scaled_dot_product_attention(q, k, v, is_causal=True)
+        stream = stream + self.attention_out(heard.transpose(1, 2).reshape(batch, time, width))
+        return torch.add(stream, self.perceptron_out(F.gelu(self.perceptron_in(self.perceptron_norm(stream)))))
+
+
+def cross_entropy(logits: Tensor, following: Tensor) -> Tensor:
+    """Nats a byte: the mean over the batch and its places."""
+    return F.cross_entropy(logits.flatten(0, 1), following.flatten())
+
+
+# Plain text that every Python has: the sources of its standard library, as bytes, in windows of one length.
+
+
+LEFT_OUT = {"test", "tests", "idle_test", "site-packages", "dist-packages"}  # folders
+HELD_OUT = 10  # one file of so many is not learnt from
+PARTS = ("learnt", "tuning", "judging")
+
+
+@cache
+def sources(part: str) -> Tensor:
+    """The bytes [n] uint8 of one of `PARTS`, file after file by their names.
+
+    Of each ten files nine are learnt from; the tenth is for the choice of options and for the final judgement by turns.
+    """
+    folder = Path(sysconfig.get_paths()["stdlib"])
+    files = [path for path in folder.rglob("*.py") if not LEFT_OUT & set(path.relative_to(folder).parts[:-1])]
+    names = sorted(files, key=lambda path: path.relative_to(folder).as_posix())
+    chosen = [path for number, path in enumerate(names) if _part(number) == part]
+    return torch.frombuffer(bytearray(b"".join(path.read_bytes() for path in chosen)), dtype=torch.uint8)
+
+
+def _part(number: int) -> str:
+    if number % HELD_OUT:
+        return "learnt"
+    return PARTS[1 + number // HELD_OUT % 2]
+
+
+class Windows(Dataset[tuple[Tensor, Tensor]]):
+    """So many windows of `text` [n], each drawn anew whenever it is asked for: its bytes, and for each the next one."""
+
+    def __init__(self, text: Tensor, count: int, length: int) -> None:
+        self._text, self._count, self._length = text, count, length
+
+    def __len__(self) -> int:
+        return self._count
+
+    def __getitem__(self, index: int) -> tuple[Tensor, Tensor]:
+        if not 0 <= index < self._count:
+            raise IndexError(index)
+        start = int(torch.randint(len(self._text) - self._length, ()))
+        return pair(self._text[start : start + self._length + 1])
+
+
+def spread(text: Tensor, count: int, length: int) -> tuple[Tensor, Tensor]:
+    """So many windows at equal distances: their bytes and the next ones, [count, length] each."""
+    starts: Sequence[int] = torch.linspace(0, len(text) - length - 1, count).long().tolist()
+    return pair(torch.stack([text[start : start + length + 1] for start in starts]))
+
+
+def pair(window: Tensor) -> tuple[Tensor, Tensor]:
+    """The bytes of windows [..., length + 1] but the last, and but the first, int64 [..., length]."""
+    return window[..., :-1].long(), window[..., 1:].long()
+
 
 Row = dict[str, float]
 SHRUNK = 1000  # times fewer weights on a wire as many times as slow: the same times, with fewer messages to simulate

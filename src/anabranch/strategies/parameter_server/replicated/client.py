@@ -16,8 +16,7 @@ from anabranch.strategies.parameter_server.replicated.exchange import Ask, Excha
 from anabranch.strategies.parameter_server.replicated.holders import Holders
 from anabranch.strategies.parameter_server.replicated.messages import Order
 from anabranch.strategies.parameter_server.replicated.replication import FIRST
-from anabranch.strategies.parameter_server.traffic import WorkerTotals
-from anabranch.strategies.parameter_server.transport import PushInfo
+from anabranch.strategies.parameter_server.transport import PushInfo, WorkerTotals
 
 
 class CopyClient(Connection):

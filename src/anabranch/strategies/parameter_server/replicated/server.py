@@ -18,8 +18,7 @@ from anabranch.strategies.parameter_server.replicated.holders import AllCopiesLo
 from anabranch.strategies.parameter_server.replicated.messages import Between, Order, Parcel
 from anabranch.strategies.parameter_server.replicated.replication import FIRST, Replication
 from anabranch.strategies.parameter_server.tracker import TaskTracker, Waiting, Worker
-from anabranch.strategies.parameter_server.traffic import WorkerTotals
-from anabranch.strategies.parameter_server.transport import SIGNALLED, TaskStatus
+from anabranch.strategies.parameter_server.transport import SIGNALLED, TaskStatus, WorkerTotals
 from anabranch.strategies.parameter_server.update import Update
 
 

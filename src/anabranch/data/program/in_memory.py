@@ -1,0 +1,393 @@
+"""Data as a Python program has them: arrays, tensors, data sets of PyTorch, or of ours, or their names."""
+
+from collections.abc import Callable, Sequence, Sized
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+from torch.utils.data import DataLoader, IterableDataset, Subset, TensorDataset
+from torch.utils.data import Dataset as TorchDataset
+
+from anabranch.data.dataset import Dataset
+from anabranch.data.division import FindIds, Pool, assemble
+from anabranch.data.examples import Examples
+from anabranch.data.formats.arrays.numpy_files import MAP_ABOVE_BYTES
+from anabranch.data.formats.content import Content, Header, Schema
+from anabranch.data.labels import Problem, is_regression, weight_tensor
+from anabranch.data.lazy.lazy_dataset import Columns, Unread, asked_once, standing_for
+from anabranch.data.lazy.lazy_dataset import Source as LazySource
+from anabranch.data.lazy.samples import Sample, array_of, sample_of, together
+from anabranch.data.lazy.torch_datasets import Items, Stream
+from anabranch.data.parts import Parts, from_arrays, from_content
+from anabranch.data.preparation import Preparation
+from anabranch.data.program.frames import aligned, features_of, is_frame, is_table, table_content
+from anabranch.data.program.loader import taken_from
+from anabranch.data.scaling import Binary, Scale, Scaling, keep_ids
+from anabranch.data.sources import TODAY, Manner, Rules, read
+from anabranch.data.tensors import Array
+from anabranch.errors import DataError, UsageError, flag
+
+# The arrays of what a program gives as data; or what stands for them, where they are not to be copied into memory.
+
+
+def of_torch(dataset: TorchDataset[Any] | Items, what: str, seed: int, *, anew: bool) -> tuple[Array, Array | None]:
+    """The features and labels of a data set of PyTorch, whose items may be several inputs.
+
+    Args:
+        dataset: with a length; or its items.
+        what: names it in messages.
+        seed: of the chance of its items.
+        anew: whether items are to be asked for again in every epoch; tensors that are only indexed need not be, and
+            streams, and what is collated or drawn in a way of its own, always are.
+
+    Raises:
+        UsageError: it has no length.
+        DataError: as `Items.blocks`.
+    """
+    if isinstance(dataset, Items):
+        items = dataset
+    elif (sample := _tensors(dataset)) is not None:
+        return _in_memory(sample, what)
+    elif isinstance(dataset, IterableDataset) or not isinstance(dataset, Sized):
+        raise UsageError(
+            f"{what} is a {type(dataset).__name__} without a length: use a map-style data set; or, to train on "
+            "a stream, anabranch.fit with steps_per_epoch."
+        )
+    else:
+        items = Items(dataset, seed, what)
+    if anew or items.collate is not None or items.order is not None or isinstance(items, Stream):
+        return asked_once(items)
+    return _in_memory(together([sample for _, sample in items.blocks()], np.concatenate), what)
+
+
+def of_pair(x: Any, y: Any, what: str, *, mapped: bool) -> tuple[Array, Array | None]:
+    """The features and labels of a pair: x is an array, or a tuple or dict of arrays for a module with several inputs.
+
+    Args:
+        x: features.
+        y: labels, or None.
+        what: names them in messages.
+        mapped: whether features that are mapped from a file stay there, however small.
+
+    Raises:
+        DataError: the arrays have different lengths.
+        ValueError, TypeError, NotImplementedError: they cannot be made arrays.
+    """
+    labels = None if y is None else array_of(y)
+    if isinstance(x, dict) or (isinstance(x, tuple) and _side_by_side(x, labels)):
+        return _in_memory(sample_of((x, labels), what), what)
+    if _is_mapped(x) and (mapped or x.nbytes > MAP_ABOVE_BYTES) and x.ndim > 1:
+        columns = Columns(Sample((x,), {}))
+        return standing_for(columns, columns.whole, x.dtype), labels
+    return array_of(x), labels
+
+
+def _in_memory(sample: Sample, what: str) -> tuple[Array, Array | None]:
+    if not sample.several:
+        return sample.places[0], sample.target
+    lengths = sorted({len(array) for array in sample.inputs})
+    if len(lengths) > 1:
+        raise DataError(f"the inputs of {what} have {lengths[0]} to {lengths[-1]} rows: give each as many.")
+    columns = Columns(Sample(sample.places, sample.names, several=True))
+    return standing_for(columns, columns.whole, np.float32), sample.target
+
+
+def _tensors(dataset: TorchDataset[Any]) -> Sample | None:
+    """Of a data set that does nothing but index tensors; None for all others."""
+    if isinstance(dataset, TensorDataset) and type(dataset).__getitem__ is TensorDataset.__getitem__:
+        return sample_of(dataset.tensors, "the data")
+    if type(dataset) is Subset:
+        sample, rows = _tensors(dataset.dataset), array_of(dataset.indices).astype(np.int64)
+        return sample and sample.mapped(lambda array: array[rows])
+    return None
+
+
+def _side_by_side(x: tuple[Any, ...], labels: Array | None) -> bool:
+    """Whether these are several inputs, and not one row for each label."""
+    if labels is None or not all(isinstance(part, Tensor | np.ndarray) and part.ndim > 0 for part in x):
+        return False
+    return len(x) != len(labels) or {len(part) for part in x} == {len(labels)}
+
+
+def _is_mapped(x: Any) -> bool:
+    """Whether `x` is memory of a file: what was computed from such an array has its type, too."""
+    return isinstance(x, np.memmap) and getattr(x, "_mmap", None) is not None
+
+
+# What data that are read batch by batch cannot have, and how their training and test parts go together.
+
+
+def check_limits(x: Array, scale: Scale, *, own_module: bool, tested: bool, regression: bool) -> Scale:
+    """The scaling of the features `x`, which may stand for others; `scale` unless these are several inputs.
+
+    Args:
+        x: of the training data.
+        scale: as it was asked for.
+        own_module: whether a program's own module learns from them.
+        tested: whether there are test data of their own.
+        regression: whether there is a loss that takes any targets.
+
+    Raises:
+        UsageError: the one does not go with the other.
+    """
+    if not isinstance(x, Unread):
+        return scale
+    _check_source(x, own_module=own_module, tested=tested)
+    if x.loose and not regression:
+        raise UsageError("the targets are more than a number for each example: give a loss that takes them.")
+    if not x.several:
+        return scale
+    if not own_module:
+        raise UsageError(
+            "only a module of your own takes several inputs, or what a collate_fn makes: join them along one axis."
+        )
+    if scale not in ("auto", "none"):
+        raise UsageError(
+            f"{flag('scale')} {scale} is for one input, but the data have several: scale each before you give it."
+        )
+    return "none"
+
+
+def _check_source(x: Unread, *, own_module: bool, tested: bool) -> None:
+    if isinstance(x.source, Stream):
+        source, reason = "a stream", "has no part that can be held out"
+    elif isinstance(x.source, Items) and x.source.order is not None:
+        source, reason = (
+            "a DataLoader with a sampler of its own",
+            "may draw an item twice, so that none can be held out",
+        )
+    else:
+        return
+    if not own_module:
+        raise UsageError(f"{source} is for a module of your own: give a torch.nn.Module, or other data.")
+    if not tested:
+        raise UsageError(f"{source} {reason}: give test.")
+
+
+def beside(x: Array, y: Array | None, others: Array | None) -> tuple[Array, Array | None]:
+    """The features `x` and labels `y` of one part, in the manner of the features `others` of the other part.
+
+    Several inputs, and what a program collates, reach a module in their own shape and type, and unscaled.
+    """
+    if others is None or not (_has_several(x) or _has_several(others)):
+        return x, y
+    # How wide a batch is that a program collates is its own affair.
+    like = others if _is_collated(x) or (_is_collated(others) and not _has_several(x)) else x
+    found = Unread.of(_as_they_are(x, y), (int(np.prod(like.shape[1:])),), np.float32, several=True)
+    found.loose = any(isinstance(part, Unread) and part.loose for part in (x, others))
+    return found, np.zeros(len(x), np.float32) if found.loose and y is not None else y
+
+
+def _as_they_are(x: Array, y: Array | None) -> LazySource:
+    if not isinstance(x, Unread):
+        return Columns(Sample((x,), {}, y, several=True))
+    if isinstance(x.source, Items):
+        return replace(x.source, as_is=True)
+    return Columns(replace(x.source.whole, several=True)) if isinstance(x.source, Columns) else x.source
+
+
+def _has_several(x: Array) -> bool:
+    return isinstance(x, Unread) and x.several
+
+
+def _is_collated(x: Array) -> bool:
+    return isinstance(x, Unread) and isinstance(x.source, Items) and x.source.collate is not None
+
+
+Source = str | Dataset | TorchDataset[Any] | DataLoader[Any] | tuple[Any, Any]
+"""A name or path, as of `load`; a checked data set; a map-style data set of PyTorch, or a loader of one; a pair of
+features and targets."""
+
+Shape = tuple[int, ...]
+
+_WORDS = 2  # bytes of integers that may be the words of an embedding; narrower ones are pictures
+
+
+def as_dataset(
+    data: Source,
+    test: Source | None = None,
+    *,
+    regression: bool = False,
+    seed: int = 0,
+    test_fraction: float = 0.2,
+    scale: Scale = "auto",
+    own_module: bool = False,
+    labels: str | None = None,
+    header: Header | None = None,
+    rules: Rules = TODAY,
+    anew: bool = False,
+    length: int | None = None,
+    dtype: torch.dtype = torch.float32,
+    as_pictures: Callable[[Array], bool] | None = None,
+    pool: Pool | None = None,
+    problem: Problem | None = "classification",
+    ignore: Sequence[str] = (),
+    sample_weight: str | None = None,
+    subsample: float = 1.0,
+    categorical: bool = False,
+    binarise: Binary | None = None,
+    weights: object = None,
+    find_ids: FindIds | None = None,
+) -> tuple[Dataset, Shape | None]:
+    """A data set, and the shape of one example where that is no row: ours are rows [features].
+
+    Args:
+        data: to train on.
+        test: to be tested on, of the same kind; unless given a part of `data` is held out, if they have none.
+        regression: whether targets may be any numbers: of integers, one for each example and none below zero, they are
+            classes for all that; else they keep their values and their shape. Without it they must be classes.
+        seed: of the split.
+        test_fraction: as for `load`.
+        scale: as for `load`; targets are never scaled.
+        own_module: whether a program's own module learns from them, which gets arrays as they are, unless `scale` says
+            otherwise, but for bytes, which are pictures, and what `as_pictures` finds. Its classes are the labels' own
+            numbers.
+        labels: as for `load`.
+        header: as for `load`.
+        rules: as for `load`.
+        anew: whether items of a data set of PyTorch are to be asked for again in every epoch.
+        length: how many examples an epoch of a stream (an `IterableDataset`) has.
+        dtype: as for `load`.
+        as_pictures: whether the module wants whole numbers scaled as those of pictures are, by their largest; unless
+            given it does not, for they may be the words of an embedding.
+        pool: as for `assemble`.
+        problem: as for `load`.
+        ignore: as for `load`.
+        sample_weight: as for `load`.
+        subsample: as for `load`.
+        categorical: as for `load`.
+        binarise: as for `load`.
+        weights: of the examples of `data`, as numbers.
+        find_ids: decides whether the features are ids, which are not scaled.
+
+    Raises:
+        UsageError: what cannot be data, or does not go together.
+        DataError: their content does not fit together.
+    """
+
+    def make(name: str, parts: Parts, scale: Scale) -> Dataset:
+        if weights is not None:
+            parts = replace(parts, train=replace(parts.train, weights=weight_tensor(weights, len(parts.train))))
+        split = partial(assemble, seed=seed, test_fraction=test_fraction, subsample=subsample, categorical=categorical)
+        split = partial(split, regression=regression, dtype=dtype, binarise=binarise, pool=pool)
+        return split(name, parts, scale=scale, find_ids=find_ids)
+
+    schema = Schema(encoding=None, ignored=tuple(ignore), weights=sample_weight)
+    if is_table(data, schema):
+        content = table_content(data, test, labels, schema)
+        parts = from_content(content, "the table", regression=regression, own_numbers=own_module, problem=problem)
+        return make("the table", parts, scale), None
+    if (ignore or sample_weight) and not isinstance(data, str):
+        raise UsageError("only tables have columns to name: give a data frame, or a file.")
+    if isinstance(data, str | Dataset):
+        if test is not None:
+            raise UsageError("test goes with arrays or a data set of PyTorch: a named one, or ours, has its own.")
+        if isinstance(data, Dataset):
+            if pool:
+                raise UsageError(
+                    "an anabranch.Dataset is scaled and numbered by its own examples, and the other ranks' by theirs: "
+                    "with partitioned give a path, or arrays."
+                )
+            if weights is not None or binarise or subsample != 1 or (problem == "regression" and not data.targets):
+                raise UsageError("an anabranch.Dataset is ready: say how to read it to load, not to fit.")
+            return _with_ids(data, find_ids) if find_ids else data, None
+        manner = Manner(labels, None, None, schema, regression, own_module, rules, header, problem)
+        parts = read(data, manner)
+        return make(data, parts, scale=scale), None
+    for name, value in (("labels", labels), ("header", header)):
+        if value is not None:
+            raise UsageError(f"{name} is {value!r}, but only files have columns: give a pair (features, labels).")
+    found = partial(_arrays, seed=seed, anew=anew and not (categorical or binarise), own_module=own_module)
+    x, y = found(data, "the training data", length=length, trained=True)
+    x_test, y_test = None, None
+    if test is not None:
+        x_test, y_test = found(aligned(test, data), "the test data", length=None, trained=False)
+        x, y = beside(x, y, x_test)
+        x_test, y_test = beside(x_test, y_test, x)
+    scalars = own_module and x.ndim == 1 and x.dtype.kind in "iu"
+    if scalars:
+        x, x_test = _as_column(x), None if x_test is None else _as_column(x_test)
+    scale = check_limits(x, scale, own_module=own_module, tested=test is not None, regression=regression)
+    regressed = not (regression or isinstance(x, Unread)) and is_regression(y, problem, "the data")
+    if (
+        not (regression or regressed)
+        and y is not None
+        and y.dtype.kind == "f"
+        and np.any(np.isfinite(y) & (y != np.round(y)))
+    ):
+        raise UsageError(
+            "the targets are no whole numbers, which classes are: for a regression, give a loss, such as "
+            "torch.nn.functional.mse_loss."
+        )
+    if own_module and rules != 1 and scale == "auto" and x.dtype.kind in "iu" and x.dtype.itemsize >= _WORDS:
+        scale = "auto" if rules == TODAY and as_pictures and as_pictures(x) else "none"
+    words = own_module and y is not None and y.dtype.kind in "OSU" and not isinstance(x, Unread)
+    if regressed:
+        parts = from_content(Content(x, y, x_test, y_test), "the data", given=own_module, problem="regression")
+    elif regression or rules == 1 or (own_module and not words):
+        parts = from_arrays(x, y, x_test, y_test, "the data", regression=regression)
+    else:
+        parts = from_content(Content(x, y, x_test, y_test), "the data", given=own_module, own_numbers=own_module)
+    if is_frame(frame := features_of(data)) and all(isinstance(name, str) for name in frame):
+        parts = replace(parts, columns=tuple(frame))
+    dataset = make("the data", parts, scale=scale)
+    if scalars and dataset.train.ids:
+        return dataset, ()
+    return dataset, tuple(x.shape[1:]) if x.ndim > 2 else None
+
+
+def _as_column(x: Array) -> Array:
+    """Turn one id per example [n] into rows [n, 1]."""
+    if x.ndim != 1:
+        return x
+    return Unread.of(x.source, (1,), x.dtype, several=x.several) if isinstance(x, Unread) else x[:, None]
+
+
+def _with_ids(dataset: Dataset, find_ids: FindIds) -> Dataset:
+    """Mark the features of a loaded data set as ids if the module takes them so.
+
+    Raises:
+        UsageError: loading has already scaled or rounded the ids.
+    """
+    train, preparation = dataset.train, dataset.preparation
+    scaling = preparation.scaling if preparation else Scaling(train.scale, train.shift)
+    if train.ids or scaling.binary:
+        return dataset
+    stored = train
+    if not scaling.changes_nothing:
+        # The values before scaling are gone, but 0 and 1 show as well what the module does with its input.
+        stored = Examples(train.take(torch.arange(min(2, len(train)))).x.flatten(1).gt(0).long())
+    if (ids := find_ids(stored, train.shape or dataset.shape, stored.features.dtype)) is None:
+        return dataset
+    rounded = train.features.dtype == torch.float32 and not train.mapped and float(train.features.max()) >= 2**24
+    if rounded or not scaling.changes_nothing:
+        raise UsageError(
+            f"The module takes ids, but loading {dataset.name} has {'rounded' if rounded else 'scaled'} them. Pass the "
+            "path or the arrays instead of an anabranch.Dataset."
+        )
+    preparation = replace(preparation or Preparation(scaling, dataset.class_names), scaling=keep_ids(ids))
+    return replace(dataset.each(preparation.scaling.apply), preparation=preparation)
+
+
+def _arrays(
+    data: object, what: str, *, length: int | None, trained: bool, seed: int, anew: bool, own_module: bool
+) -> tuple[Array, Array | None]:
+    if isinstance(data, DataLoader):
+        data = taken_from(data, what, seed, length, trained=trained, anew=anew)
+    if isinstance(data, IterableDataset) and length:
+        data = Stream(data, seed, what, length=length)
+    if isinstance(data, TorchDataset | Items):
+        return of_torch(data, what, seed, anew=anew)
+    if isinstance(data, tuple | list) and len(data) == 2:
+        x, y = data
+        try:
+            return of_pair(x, y, what, mapped=own_module)
+        except (ValueError, TypeError, NotImplementedError) as error:  # rows of several lengths, a sparse tensor
+            raise UsageError(f"{what} cannot be made arrays ({error}): give rows of one length, and dense.") from error
+    raise UsageError(
+        f"a {type(data).__name__} is no data: give a pair (features, targets) of arrays or tensors, a "
+        "torch.utils.data.Dataset, an anabranch.data.Dataset, or a name such as 'mnist'."
+    )

@@ -1,1 +1,0 @@
-"""What messages, windows and collective operations take in virtual time."""
