@@ -3,7 +3,7 @@
 from markdown_pages import read
 from running import Ran
 
-from anabranch.experiments.report.html import packed_library
+from anabranch.experiments.report.draw import packed_library
 from anabranch.experiments.report.layers import MOST_FIELDS
 from anabranch.experiments.report.wanted import PAGES
 from anabranch.objectives.evaluation.classification import MOST_CLASSES, MOST_MISTAKES

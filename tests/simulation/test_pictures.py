@@ -12,9 +12,8 @@ from hypothesis import strategies as st
 from PIL import Image
 
 from anabranch.comm.ledger import KINDS, Span
-from anabranch.simulation.pictures import draw_sweep, draw_timeline
+from anabranch.simulation.pictures import describe_truncation, draw_sweep, draw_timeline, merge_spans, truncate_spans
 from anabranch.simulation.sweep import relative
-from anabranch.simulation.timeline import beginning, left_out, merged
 
 
 def made(counts: Sequence[int], error: float | None = 0.02, broken: Sequence[int] = ()) -> list[dict[str, Any]]:
@@ -131,7 +130,7 @@ def test_neighbours_of_one_colour_are_one_bar() -> None:
         Span(1, "computing", "a", 2.0, 3.0),
         Span(0, "computing", "c", 2.5, 3.0),
     ]
-    assert [(s.rank, s.begin, s.end) for s in merged(spans)] == [(0, 0.0, 2.0), (1, 2.0, 3.0), (0, 2.5, 3.0)]
+    assert [(s.rank, s.begin, s.end) for s in merge_spans(spans)] == [(0, 0.0, 2.0), (1, 2.0, 3.0), (0, 2.5, 3.0)]
 
 
 @given(st.lists(st.tuples(st.integers(0, 3), st.sampled_from(KINDS), st.integers(1, 5)), max_size=30))
@@ -141,28 +140,36 @@ def test_merging_keeps_the_time_of_each_kind(steps: list[tuple[int, Any, int]]) 
         spans.append(Span(rank, kind, "", clocks[rank], clocks[rank] + seconds))
         clocks[rank] += seconds
     for kind in KINDS:
-        before, after = (sum(s.end - s.begin for s in part if s.kind == kind) for part in (spans, merged(spans)))
+        before, after = (sum(s.end - s.begin for s in part if s.kind == kind) for part in (spans, merge_spans(spans)))
         assert before == after
 
 
 def test_a_beginning_is_cut_where_it_stops_being_complete() -> None:
-    spans = merged(SPANS)
-    assert beginning(spans, 5) == (spans, 0.25)
-    shown, until = beginning(spans, 2)
+    spans = merge_spans(SPANS)
+    assert truncate_spans(spans, 5) == (spans, 0.25)
+    shown, until = truncate_spans(spans, 2)
     assert until == 0.1
     assert [(s.rank, s.begin, s.end) for s in shown] == [(0, 0.0, 0.1), (1, 0.0, 0.1)]
-    assert left_out(SPANS, 2, until) == ["the first 100 ms of 250 ms"]
-    assert left_out(SPANS, 2, 0.25) == []
+    assert describe_truncation(SPANS, 2, until) == ["the first 100 ms of 250 ms"]
+    assert describe_truncation(SPANS, 2, 0.25) == []
 
 
 def test_a_timeline_ends_where_spans_are_missing() -> None:
-    shown, until = beginning(merged(SPANS), 5, cut=0.15)
+    shown, until = truncate_spans(merge_spans(SPANS), 5, cut=0.15)
     assert until == 0.15
     assert [(s.rank, s.kind, s.end) for s in shown] == [(0, KINDS[0], 0.15), (1, KINDS[0], 0.1), (1, KINDS[1], 0.15)]
-    assert left_out(SPANS, 33, until, 0.15) == ["ranks 0 to 31 of 33, the first 150 ms of more than 150 ms"]
+    assert describe_truncation(SPANS, 33, until, 0.15) == ["ranks 0 to 31 of 33, the first 150 ms of more than 150 ms"]
 
 
 @pytest.mark.processes
 def test_matplotlib_is_loaded_when_something_is_drawn_and_no_sooner() -> None:
     code = "import sys, anabranch.simulation.pictures; sys.exit('matplotlib' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
+
+
+@pytest.mark.slow
+def test_a_sweep_with_stale_pushes_has_a_histogram(tmp_path: Path) -> None:
+    rows = [row | {"staleness": {"0": 1, "30": 3}} for row in made([2, 4])]
+    _, svg = draw_sweep(rows, "title", tmp_path / "sweep")
+    text = svg.read_text()
+    assert [label for label in ("versions late", "17–32", "4 workers") if f">{label}</text>" not in text] == []

@@ -1,10 +1,11 @@
 """What an experiment ends in: tables of the paper's figures beside ours, and curves; as data, and as Markdown."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from statistics import mean, stdev
 from typing import Any, TypeVar
 
+from anabranch.utils.charts import Axis, ChartSpec, Series
 from anabranch.utils.formatting import counted, markdown_table
 
 TEXTS = ("", "series", "how")  # heads of columns that hold no figures
@@ -130,6 +131,16 @@ class Picture:
     name: str
     title: str
     panels: tuple[Panel, ...]
+
+
+def chart_from_json(panel: Mapping[str, Any]) -> ChartSpec:
+    """Convert a panel as `results.json` stores it to a chart."""
+    series = [
+        Series(line["name"], line["x"], line["y"], line["spread"] or (), reference=line["paper"])
+        for line in panel["lines"]
+    ]
+    x = Axis(panel["x"], log=panel["log_x"])
+    return ChartSpec(series, x, Axis(panel["y"], log=panel["log_y"], from_zero=panel["from_zero"]))
 
 
 @dataclass(frozen=True)

@@ -1,4 +1,4 @@
-"""The files that an experiment ends in: `results.json`, `results.md`, and a picture of each figure twice."""
+"""The output files of a paper reproduction: `results.json`, `results.md`, and each figure as PNG and SVG."""
 
 import dataclasses
 import json
@@ -7,18 +7,18 @@ from pathlib import Path
 from typing import Any
 
 from anabranch.experiments.cell import Cell, Outcome
-from anabranch.experiments.drawing import draw
-from anabranch.experiments.findings import Findings, markdown
+from anabranch.experiments.findings import Findings, Picture, chart_from_json, markdown
 from anabranch.experiments.paper import AS_EVER, Paper, Scope
 from anabranch.utils.environment import environment
 from anabranch.utils.files import write_json, write_text
 from anabranch.utils.formatting import counted
+from anabranch.utils.plotting import save_charts
 
 NAME = "results.json"
 
 
 def left_out(paper: Paper, scope: Scope) -> list[str]:
-    """What of the full form, in sentences; nothing, of the full form itself."""
+    """List what `scope` omits from the full experiment."""
     if scope.quick:
         return list(paper.cuts)
     all_repeats = paper.repeats
@@ -28,18 +28,14 @@ def left_out(paper: Paper, scope: Scope) -> list[str]:
 
 
 def write_results(
-    folder: Path, paper: Paper, scope: Scope, cells: Sequence[Cell], outcomes: Mapping[str, Outcome], found: Findings
+    folder: Path, paper: Paper, scope: Scope, cells: Sequence[Cell], outcomes: Mapping[str, Outcome], findings: Findings
 ) -> None:
-    """Write what was `found` into `folder`; `cells` without an outcome are named as missing.
-
-    Raises:
-        StorageError: the files cannot be written.
-    """
+    """Write the findings into `folder`. Cells without an outcome are listed as missing."""
     cuts, missing = left_out(paper, scope), [cell.name for cell in cells if cell.name not in outcomes]
     done = [cell for cell in cells if cell.name in outcomes]
     if missing:
         lack = f"Not finished: {len(missing)} of {counted(len(cells), 'run')} are missing, and what needs them."
-        found = dataclasses.replace(found, notes=(lack, *found.notes))
+        findings = dataclasses.replace(findings, notes=(lack, *findings.notes))
     content: dict[str, Any] = {
         "paper": paper.title,
         "quick": scope.quick,
@@ -48,9 +44,9 @@ def write_results(
         "left_out": cuts,
         "missing": missing,
         "environment": environment(),
-        "notes": list(found.notes),
-        "tables": [table.as_data() for table in found.tables],
-        "pictures": [dataclasses.asdict(picture) for picture in found.pictures],
+        "notes": list(findings.notes),
+        "tables": [table.as_data() for table in findings.tables],
+        "pictures": [dataclasses.asdict(picture) for picture in findings.pictures],
         "cells": [
             {"name": cell.name, "command": cell.with_words(AS_EVER), "seconds": outcomes[cell.name].seconds}
             for cell in done
@@ -59,16 +55,22 @@ def write_results(
     write_json(folder / NAME, json.loads(json.dumps(content)))
     text = [f"# {paper.title}\n"]
     text += [f"Shorter than the full form: {'; '.join(cuts)}.\n"] if cuts else []
-    text += [markdown(table) for table in found.tables]
-    text += [f"![{picture.title}]({picture.name}.svg)\n" for picture in found.pictures]
-    text += [f"- {note}" for note in found.notes]
+    text += [markdown(table) for table in findings.tables]
+    text += [f"![{picture.title}]({picture.name}.svg)\n" for picture in findings.pictures]
+    text += [f"- {note}" for note in findings.notes]
     write_text(folder / "results.md", "\n".join(text) + "\n")
-    for picture in found.pictures:
-        draw(picture, folder)
+    for picture in findings.pictures:
+        draw_picture(picture, folder)
+
+
+def draw_picture(picture: Picture, folder: Path) -> list[Path]:
+    """Write a figure into `folder` as PNG and SVG, and return both paths."""
+    charts = [chart_from_json(dataclasses.asdict(panel)) for panel in picture.panels]
+    return save_charts(charts, picture.title, folder / picture.name)
 
 
 def has_whole_results(folder: Path) -> bool:
-    """Whether an experiment has ended in `folder`, which later ones that were broken off leave alone."""
+    """Check whether `folder` holds complete results, which a later interrupted experiment must not overwrite."""
     try:
         content = json.loads((folder / NAME).read_text(encoding="utf-8"))
     except (OSError, ValueError):

@@ -1,96 +1,181 @@
-"""Pictures of a sweep and of a run's time, as PNG and SVG. matplotlib is imported at the first one, for it is slow."""
+"""The figures of a simulation: a sweep's charts, a timeline of the ranks, and the partition of a network.
+
+Each `draw_*` function takes a path without a suffix, writes a PNG and an SVG file, and returns both paths. Equal input
+gives equal bytes. Importing this module does not import matplotlib.
+"""
+
+from __future__ import annotations
 
 import math
+import textwrap
 from collections.abc import Sequence
+from operator import attrgetter
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from anabranch.comm.ledger import Span
-from anabranch.models.parallel.plan import SplitPlan
-from anabranch.simulation.sweep import OVERSUBSCRIBED, Row, captions
+from torch import nn
 
-MOST_NOTES = 5
+from anabranch.comm.ledger import KINDS, Span
+from anabranch.models.parallel.layout import ROWS, is_picture
+from anabranch.models.parallel.plan import Cell, SplitPlan
+from anabranch.simulation import charts
+from anabranch.simulation.sweep import OVERSUBSCRIBED, Row, captions, held_out
+from anabranch.utils.formatting import seconds_text, unit_of
+from anabranch.utils.plotting import BLUE, VERMILLION, YELLOW, draw_chart, save_figure, styled_figure, wrap_text
+
+if TYPE_CHECKING:
+    from matplotlib.axes import Axes
+
+ACTIVITY_COLOURS = {"computing": BLUE, "waiting": YELLOW, "communicating": VERMILLION}  # they differ in lightness too
+MAX_NOTES = 5
+MAX_HISTOGRAMS = 6
+MAX_TIMELINE_RANKS = 32
+MAX_TIMELINE_BARS = 3000
+MAX_LABELLED_RANKS = 16  # with more, a rank's part of a layer has no room for its number
+PARTITION_TITLE_WIDTH = 90  # characters
+DARK_FRACTION = 0.55  # of the ranks' colour scale: labels are white up to here
 
 
 def draw_sweep(rows: Sequence[Row], title: str, path: Path) -> list[Path]:
-    """Draw the rows as `relative` makes them: time, speed-up, efficiency, shares of the time, staleness and test error.
-
-    Args:
-        rows: one for each number of workers, at least one.
-        title: above the picture.
-        path: of the files, without their endings.
-
-    Returns:
-        The PNG and the SVG. Equal input makes equal bytes.
-
-    Raises:
-        StorageError: the place is not writable, or full.
-    """
-    from anabranch.simulation import drawing, panels
-
+    """Draw time, speed-up, efficiency, time shares, error and staleness of one or more rows from `relative`."""
     rows = sorted(rows, key=lambda row: int(row["workers"]))
-    learnt = any(row.get("test_error") is not None for row in rows)
-    stale = any("staleness" in row for row in rows)
-    layout: list[Any] = [["time", "speed-up", "efficiency"], ["shares", "shares", "error" if learnt else "shares"]]
-    with drawing.looks():
-        figure = drawing.new_figure(11.0, 9.2 if stale else 6.6)
-        figure.suptitle(drawing.wrapped(title))
-        axes = figure.subplot_mosaic(layout + [["staleness"] * 3] * stale)
-        panels.draw_time(axes["time"], rows)
-        panels.draw_speed_up(axes["speed-up"], rows)
-        panels.draw_efficiency(axes["efficiency"], rows)
-        panels.draw_shares(axes["shares"], rows)
-        if stale:
-            panels.draw_staleness(axes["staleness"], rows)
-        if learnt:
-            panels.draw_error(axes["error"], rows)
-        figure.supxlabel("\n".join(map(drawing.wrapped, _notes(rows))), fontsize="small", x=0.01, ha="left")
-        return drawing.save(figure, path)
+    top = [charts.epoch_time_chart(rows), charts.speed_up_chart(rows), charts.efficiency_chart(rows)]
+    shares, error = charts.time_shares_chart(rows), charts.error_chart(rows, held_out(rows))
+    grid = [top, [shares, shares, error if error.values else shares]]
+    histograms = list(charts.staleness_histograms(rows).items())[-MAX_HISTOGRAMS:]
+    if staleness := charts.staleness_chart(dict(histograms)):
+        grid.append([staleness] * 3)
+    with styled_figure(11.0, 9.2 if staleness else 6.6) as figure:
+        figure.suptitle(wrap_text(title))
+        mosaic: list[Any] = [[chart.name for chart in line] for line in grid]
+        axes = figure.subplot_mosaic(mosaic)
+        for name, chart in {chart.name: chart for line in grid for chart in line}.items():
+            draw_chart(axes[name], chart, ACTIVITY_COLOURS)
+        figure.supxlabel("\n".join(map(wrap_text, _sweep_notes(rows))), fontsize="small", x=0.01, ha="left")
+        return save_figure(figure, path)
+
+
+def _sweep_notes(rows: Sequence[Row]) -> list[str]:
+    notes = [line.replace("*", "hollow:", 1) if line == OVERSUBSCRIBED else line for line in captions(rows)]
+    omitted = len(notes) - MAX_NOTES
+    return notes if omitted <= 0 else [*notes[:MAX_NOTES], f"and {omitted} more that did not finish"]
 
 
 def draw_timeline(spans: Sequence[Span], size: int, title: str, path: Path, cut: float = math.inf) -> list[Path]:
-    """Draw what each rank does when. Where there is too much of it, the beginning and the first ranks, and say so.
+    """Draw a Gantt chart of `size` ranks. Of a large run it shows the first ranks and the beginning, and says so.
 
-    Args:
-        spans: what the ranks did, times in seconds.
-        size: number of ranks.
-        title: above the picture.
-        path: of the files, without their endings.
-        cut: the time in seconds from which on spans are missing, as `Ledger.cut`; infinite where none are.
-
-    Returns:
-        The PNG and the SVG. Equal input makes equal bytes.
-
-    Raises:
-        StorageError: the place is not writable, or full.
+    `cut` is the time in seconds after which spans were not recorded, as in `Ledger.cut`.
     """
-    from anabranch.simulation import drawing, timeline
+    from matplotlib.patches import Patch
 
-    with drawing.looks():
-        return drawing.save(timeline.draw(spans, size, title, cut), path)
+    merged = merge_spans([span for span in spans if span.rank < MAX_TIMELINE_RANKS])
+    bars, until = truncate_spans(merged, MAX_TIMELINE_BARS, cut)
+    ranks = min(size, MAX_TIMELINE_RANKS)
+    unit, scale = unit_of(until)
+    with styled_figure(11.0, 1.9 + 0.26 * ranks) as figure:
+        axes = figure.add_subplot()
+        for kind in KINDS:
+            for rank in range(ranks):
+                own = [bar for bar in bars if (bar.rank, bar.kind) == (rank, kind)]
+                ranges = [(scale * bar.begin, scale * (bar.end - bar.begin)) for bar in own]
+                axes.broken_barh(ranges, (rank - 0.4, 0.8), color=ACTIVITY_COLOURS[kind], linewidth=0)
+        axes.set_title("\n".join([wrap_text(title), *describe_truncation(spans, size, until, cut)]))
+        axes.set_xlim(0.0, scale * until or 1.0)
+        axes.set_xlabel(f"virtual time in {unit}")
+        axes.set_ylim(ranks - 0.4, -0.6)
+        axes.set_yticks(range(ranks))
+        axes.set_ylabel("rank")
+        axes.xaxis.set_major_formatter(lambda value, _: f"{value:,g}")
+        patches = [Patch(color=ACTIVITY_COLOURS[kind], label=kind) for kind in KINDS]
+        figure.legend(handles=patches, loc="outside lower center", ncols=len(KINDS))
+        return save_figure(figure, path)
+
+
+def merge_spans(spans: Sequence[Span]) -> list[Span]:
+    """Sort spans by their start, and join the adjacent spans of a rank that are of the same kind."""
+    last_index: dict[int, int] = {}  # by rank
+    merged: list[Span] = []
+    for span in sorted(spans, key=attrgetter("begin", "rank")):
+        index = last_index.get(span.rank)
+        if index is not None and merged[index].kind == span.kind and merged[index].end == span.begin:
+            merged[index] = merged[index]._replace(end=span.end)
+        else:
+            last_index[span.rank] = len(merged)
+            merged.append(span)
+    return merged
+
+
+def truncate_spans(spans: Sequence[Span], limit: int, cut: float = math.inf) -> tuple[list[Span], float]:
+    """Keep at most `limit` of the sorted spans. Return them, clipped to the time up to which they are complete."""
+    until = spans[limit].begin if len(spans) > limit else max((span.end for span in spans), default=0.0)
+    until = min(until, cut)
+    return [span._replace(end=min(span.end, until)) for span in spans if span.begin < until], until
+
+
+def describe_truncation(spans: Sequence[Span], size: int, until: float, cut: float = math.inf) -> list[str]:
+    """Return a title line that says which part of a run a timeline up to `until` seconds shows; none if it is whole."""
+    ranks = [f"ranks 0 to {MAX_TIMELINE_RANKS - 1} of {size}"] if size > MAX_TIMELINE_RANKS else []
+    end = min(cut, max((span.end for span in spans), default=0.0))
+    total = f"more than {seconds_text(end)}" if cut < math.inf else seconds_text(end)
+    time = [f"the first {seconds_text(until)} of {total}"] if until < end or cut < math.inf else []
+    return [", ".join(ranks + time)] if ranks or time else []
 
 
 def draw_parts(plan: SplitPlan, title: str, path: Path) -> list[Path]:
-    """Draw a network that is cut: which rank has what of each layer.
+    """Draw each rank's part of every layer that has weights or is partitioned, the first layer at the bottom.
 
-    Args:
-        plan: how it is cut.
-        title: above the picture.
-        path: of the files, without their endings.
-
-    Returns:
-        The PNG and the SVG. Equal input makes equal bytes.
-
-    Raises:
-        StorageError: the place is not writable, or full.
+    A dotted line between two stages marks where the ranks exchange their outputs.
     """
-    from anabranch.simulation import drawing, partition_plot
+    from matplotlib.patches import Patch
 
-    with drawing.looks():
-        return drawing.save(partition_plot.draw(plan, title), path)
+    layers = [(index, cell) for index, stage in enumerate(plan.stages) for cell in stage.cells if _is_drawn(cell)]
+    with styled_figure(8.0, 1.3 + 0.42 * len(layers)) as figure:
+        axes = figure.add_subplot()
+        for row, (stage, cell) in enumerate(layers):
+            _draw_layer(axes, row, cell, plan.ranks)
+            if row and layers[row - 1][0] != stage:
+                axes.axhline(row - 0.5, color="#555555", linewidth=1.0, linestyle=":")
+        figure.suptitle(textwrap.fill(title, PARTITION_TITLE_WIDTH), fontsize="medium")
+        axes.set_xlim(0.0, 1.0)
+        axes.set_ylim(-0.5, len(layers) - 0.5)
+        axes.set_xticks([])
+        axes.set_yticks(range(len(layers)), [_layer_label(cell) for _, cell in layers])
+        axes.tick_params(length=0)
+        axes.spines[:].set_visible(False)
+        axes.set_ylabel("layer")
+        axes.set_xlabel("each rank's part of a layer's outputs; at dotted lines they are exchanged")
+        if plan.ranks > MAX_LABELLED_RANKS:
+            ends = [Patch(color=_rank_colour(rank, plan.ranks), label=f"rank {rank}") for rank in (0, plan.ranks - 1)]
+            figure.legend(handles=ends, loc="outside lower center", ncols=2)
+        return save_figure(figure, path)
 
 
-def _notes(rows: Sequence[Row]) -> list[str]:
-    lines = [line.replace("*", "hollow:", 1) if line == OVERSUBSCRIBED else line for line in captions(rows)]
-    more = len(lines) - MOST_NOTES
-    return lines if more <= 0 else [*lines[:MOST_NOTES], f"and {more} more that did not finish"]
+def _is_drawn(cell: Cell) -> bool:
+    return cell.way is not None or any(True for _ in cell.module.parameters())
+
+
+def _draw_layer(axes: Axes, row: int, cell: Cell, ranks: int) -> None:
+    total = max(stop for _, stop in cell.intervals)
+    for rank, (start, stop) in enumerate(cell.intervals):
+        if start == stop:
+            continue
+        left, width = start / total, (stop - start) / total
+        axes.barh(row, width, 0.72, left, color=_rank_colour(rank, ranks), edgecolor="white", linewidth=1.0)
+        if ranks <= MAX_LABELLED_RANKS:
+            text_colour = "white" if rank / ranks < DARK_FRACTION else "black"
+            axes.text(left + width / 2, row, str(rank), color=text_colour, ha="center", va="center")
+
+
+def _rank_colour(rank: int, ranks: int) -> tuple[float, float, float, float]:
+    from matplotlib import colormaps
+
+    return colormaps["viridis"](0.1 + 0.85 * rank / ranks)
+
+
+def _layer_label(cell: Cell) -> str:
+    kind = "fully connected" if isinstance(cell.module, nn.Linear) else type(cell.module).__name__
+    if cell.way is None:
+        partition = "by examples" if cell.shared else "whole"
+    else:
+        partition = "by rows" if is_picture(cell.above) and cell.way.cut_axis == ROWS else "by units"
+    return f"{kind} {' x '.join(map(str, cell.above))}, {partition}"

@@ -5,10 +5,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from matplotlib.figure import Figure
 
-from anabranch.experiments.drawing import draw, fill
 from anabranch.experiments.findings import Comparison, Entry, Line, Panel, Picture, averages, markdown
-from anabranch.simulation.drawing import new_figure
+from anabranch.experiments.results import draw_picture
+from anabranch.utils.charts import Axis, ChartSpec, Series
+from anabranch.utils.plotting import draw_chart
 
 TABLE = Comparison(
     "Table 1",
@@ -77,7 +79,7 @@ def test_a_picture_is_the_same_bytes_again(tmp_path: Path, log: bool) -> None:
     bytes_ = []
     for folder in (tmp_path / "a", tmp_path / "b"):
         folder.mkdir()
-        paths = draw(picture, folder)
+        paths = draw_picture(picture, folder)
         assert [path.name for path in paths] == ["figure-1.png", "figure-1.svg"]
         bytes_.append([path.read_bytes() for path in paths])
     assert bytes_[0] == bytes_[1]
@@ -91,15 +93,16 @@ def ticks(axis: Any) -> list[str]:
 def test_axes_of_errors_of_zero_and_of_fractions_of_a_second() -> None:
     """No logarithm of 0; and six digits of each measured moment would cover each other."""
     seconds, errors = (0.0131987, 0.0178123, 0.0263974, 0.0395961), (0.5, 0.25, 0.0, 0.0)
-    figure = new_figure(4, 3)
+    figure = Figure((4, 3), layout="constrained")
     axes = figure.subplots()
-    fill(axes, Panel("seconds", "%", (Line("ours", seconds, errors),), log_x=True, log_y=True))
+    draw_chart(axes, ChartSpec([Series("ours", seconds, errors)], Axis("seconds", log=True), Axis("%", log=True)))
     figure.draw_without_rendering()
     assert (axes.get_xscale(), axes.get_yscale()) == ("log", "linear")
     assert 2 <= len(ticks(axes.xaxis)) <= 9
     assert max(map(len, ticks(axes.xaxis))) <= len("0.015")
     axes = figure.subplots()
-    fill(axes, Panel("workers", "s", (Line("ours", (1.0, 4.0, 40.0), (3.0, 2.0, 1.0)),), log_x=True, log_y=True))
+    series = Series("ours", (1.0, 4.0, 40.0), (3.0, 2.0, 1.0))
+    draw_chart(axes, ChartSpec([series], Axis("workers", log=True), Axis("s", log=True)))
     figure.draw_without_rendering()
     assert axes.get_yscale() == "log"
     assert ticks(axes.xaxis) == ["1", "4", "40"]

@@ -9,11 +9,11 @@ import pytest
 from anabranch.cli.options import Arguments, SimulateArguments, as_config, parse
 from anabranch.experiments.catalogue import PAPERS
 from anabranch.experiments.cell import Cell, Outcome
-from anabranch.experiments.drawing import draw
 from anabranch.experiments.findings import Comparison, Findings, markdown
 from anabranch.experiments.paper import Scope
 from anabranch.experiments.papers.degrazia2012.cells import LAYERS, exponent
 from anabranch.experiments.papers.degrazia2012.experiment import FULL, QUICK
+from anabranch.experiments.results import draw_picture
 from anabranch.training.config.schema import Config
 
 PAPER = PAPERS["degrazia2012"]
@@ -230,7 +230,7 @@ def test_pictures_can_be_drawn(findings: Findings, tmp_path: Path) -> None:
     names = [picture.name for picture in findings.pictures]
     assert names == ["figure-1", "figure-2a", "figure-2b", "follow-up", "improved-recipe"]
     for picture in findings.pictures:
-        assert all(path.exists() for path in draw(picture, tmp_path))
+        assert all(path.exists() for path in draw_picture(picture, tmp_path))
 
 
 def test_the_quick_form_says_what_it_left_out() -> None:

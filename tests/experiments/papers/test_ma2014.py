@@ -8,11 +8,11 @@ import pytest
 from anabranch.cli.options import Arguments, SimulateArguments, as_config, parse
 from anabranch.cli.simulate import take_counts
 from anabranch.experiments.cell import Cell, Outcome
-from anabranch.experiments.drawing import draw
 from anabranch.experiments.findings import Comparison, Findings, markdown
 from anabranch.experiments.paper import AS_EVER, Scope
 from anabranch.experiments.papers.ma2014.experiment import TABLES, Ma2014
 from anabranch.experiments.papers.ma2014.runs import MA, NODES, OTHERS, TASKS, learning
+from anabranch.experiments.results import draw_picture
 from anabranch.simulation.cluster import load_cluster
 from anabranch.strategies import CATALOGUE
 from anabranch.training.config.settled import settled
@@ -122,7 +122,7 @@ def test_without_the_time_of_one_core_there_is_no_speed_up(tmp_path: Path) -> No
     assert [one.ours for one in tables["Table 2, speed-up"].entries] == [(), (), ()]
     assert not any(line.x for line in found.pictures[-1].panels[1].lines)
     for picture in found.pictures[-2:]:
-        assert draw(picture, tmp_path)
+        assert draw_picture(picture, tmp_path)
 
 
 def test_iterations_by_hand() -> None:

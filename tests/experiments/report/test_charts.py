@@ -8,24 +8,17 @@ from hypothesis import given
 from hypothesis import strategies as st
 from plotly import graph_objects
 
-from anabranch.experiments.report.charts import (
-    DASHES,
-    MARKS,
-    PATTERNS,
-    THEMES,
-    Axis,
-    Series,
-    apart,
-    bars,
-    lines,
-    rounded,
-    shown,
-)
-from anabranch.experiments.report.page import DARK, LIGHT
+from anabranch.experiments.report.charts import DASHES, MARKS, PATTERNS, THEMES, lines, render_chart, rounded
+from anabranch.experiments.report.page import DARK, LIGHT, Chart
 from anabranch.experiments.report.run import confusion_chart
+from anabranch.utils.charts import Axis, ChartKind, ChartSpec, Series, format_value, thin_log_ticks
 
 X, Y = Axis("epoch", ticks=(1, 2)), Axis("error, %", from_zero=True)
 TWO = [Series("first", [1, 2], [4.0, None]), Series("second", [1, 2], [3.0, 2.5])]
+
+
+def bars(series: list[Series], x: Axis, y: Axis, kind: ChartKind = "bars") -> Chart:
+    return render_chart(ChartSpec(series, x, y, kind))
 
 
 def valid(figure: dict[str, Any]) -> graph_objects.Figure:
@@ -37,8 +30,8 @@ def test_plotly_accepts_every_kind_of_chart() -> None:
     charts = [
         lines("a", "A", "", TWO, X, Y),
         lines("b", "B", "", [Series("s", [1.0, 8.0], [1.0, 2.0], [0.1, 0.2], reference=True)], X, Axis("y", log=True)),
-        bars("c", "C", "", TWO, X, Axis("s", suffix=" s"), stacked=True),
-        bars("d", "D", "", TWO, X, Y),
+        bars(TWO, X, Axis("s", suffix=" s"), "stacked bars"),
+        bars(TWO, X, Y),
         confusion_chart([[3, 1], [0, 2]]),
     ]  # fmt: skip
     assert [len(valid(chart.figure).data) for chart in charts] == [2, 1, 2, 2, 2]
@@ -62,7 +55,7 @@ def test_colour_is_never_the_only_sign() -> None:
     found = lines("a", "A", "", [Series(str(n), [1, 2], [1.0, n]) for n in range(6)], X, Y).figure["data"]
     assert len({trace["line"]["dash"] for trace in found}) == len(DASHES) == 6
     assert len({trace["marker"]["symbol"] for trace in found}) == 6
-    found = bars("b", "B", "", [Series(str(n), [1], [1.0]) for n in range(6)], X, Y).figure["data"]
+    found = bars([Series(str(n), [1], [1.0]) for n in range(6)], X, Y).figure["data"]
     assert len({trace["marker"]["pattern"]["shape"] for trace in found}) == 6
     assert len(set(MARKS)) == len(set(PATTERNS)) == 8
 
@@ -91,7 +84,7 @@ def test_series_with_the_same_places_share_the_rows_of_a_table() -> None:
     table = lines("a", "A", "", TWO, X, Y).numbers
     assert table.heads == ("epoch", "first, error, %", "second, error, %")
     assert table.rows == (("1", "4", "3"), ("2", "–", "2.5"))
-    assert bars("a", "A", "", TWO[:1], X, Axis("t", suffix=" s")).numbers.rows == (("1", "4 s"), ("2", "–"))
+    assert bars(TWO[:1], X, Axis("t", suffix=" s")).numbers.rows == (("1", "4 s"), ("2", "–"))
 
 
 def test_other_series_have_rows_of_their_own() -> None:
@@ -119,23 +112,23 @@ def test_the_confusion_matrix_colours_mistakes_alone() -> None:
 
 
 def test_ticks_of_a_logarithmic_axis_have_room() -> None:
-    assert apart([1, 2, 4, 8]) == (1, 2, 4, 8)
-    assert apart([1, 1.1, 2]) == (1.1, 2)
-    assert apart([2.0**n for n in range(11)]) == (1, 4, 16, 64, 256, 1024)
-    assert apart([]) == ()
+    assert thin_log_ticks([1, 2, 4, 8]) == (1, 2, 4, 8)
+    assert thin_log_ticks([1, 1.1, 2]) == (1.1, 2)
+    assert thin_log_ticks([2.0**n for n in range(11)]) == (1, 4, 16, 64, 256, 1024)
+    assert thin_log_ticks([]) == ()
 
 
 def test_what_looks_like_markup_is_text_for_plotly_too() -> None:
     series = [Series("<b>a</b> & c", ["<i>"], [1.0])]
-    assert bars("a", "A", "", series, Axis("<u>"), Y).figure["data"][0]["name"] == "&lt;b>a&lt;/b> &amp; c"
-    assert bars("a", "A", "", series, Axis("<u>"), Y).figure["data"][0]["x"] == ["&lt;i>"]
+    assert bars(series, Axis("<u>"), Y).figure["data"][0]["name"] == "&lt;b>a&lt;/b> &amp; c"
+    assert bars(series, Axis("<u>"), Y).figure["data"][0]["x"] == ["&lt;i>"]
     assert lines("a", "A", "", series, Axis("<u>"), Y).figure["layout"]["xaxis"]["title"]["text"] == "&lt;u>"
 
 
 def test_numbers_as_a_person_reads_them() -> None:
-    found = [shown(value) for value in (None, "x", 3, 2.0, 0.123456, 1234.56, 12.3456)]
+    found = [format_value(value) for value in (None, "x", 3, 2.0, 0.123456, 1234.56, 12.3456)]
     assert found == ["–", "x", "3", "2", "0.1235", "1,235", "12.35"]
-    assert (shown(math.inf), rounded([math.nan, math.inf, 1.0])) == ("infinite", [None, None, 1.0])
+    assert (format_value(math.inf), rounded([math.nan, math.inf, 1.0])) == ("infinite", [None, None, 1.0])
 
 
 @given(st.lists(st.floats(allow_nan=False, allow_infinity=False), max_size=5))

@@ -2,8 +2,9 @@
 
 import pytest
 
-from anabranch.experiments.report.charts import Axis, Series, lines, named_bars
+from anabranch.experiments.report.charts import lines, named_bars
 from anabranch.experiments.report.page import BLUE, YELLOW, Page, Picture, Section, colour, meanings
+from anabranch.utils.charts import Axis, Series
 
 
 def test_charts_share_colours_by_name_and_leave_those_of_pictures_alone() -> None:

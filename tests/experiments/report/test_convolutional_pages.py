@@ -15,9 +15,8 @@ from safetensors.numpy import load_file, save_file
 from torch import nn
 
 import anabranch
-from anabranch.experiments.report.draw import page_of
-from anabranch.experiments.report.html import rendered
-from anabranch.experiments.report.images import NEGATIVE, NOTHING, POSITIVE
+from anabranch.experiments.report.draw import page_of, render_html
+from anabranch.experiments.report.layers import NEGATIVE, NOTHING, POSITIVE
 from anabranch.experiments.report.page import Picture, Section
 
 GREY = [[[[1.0, 0.0], [0.0, -1.0]]], [[[-4.0, 0.0], [0.0, 4.0]]]]  # [2, 1, 2, 2]
@@ -90,7 +89,7 @@ def test_feature_maps_have_one_scale(tmp_path: Path) -> None:
 
 
 def test_names_of_modules_are_text(tmp_path: Path) -> None:
-    html = rendered(page_of(write_convolutional(tmp_path / "run", GREY, module=EVIL)))
+    html = render_html(page_of(write_convolutional(tmp_path / "run", GREY, module=EVIL)))
     assert EVIL not in html
     assert "after &lt;script&gt;" in html
 

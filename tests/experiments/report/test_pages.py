@@ -23,11 +23,12 @@ from report_helpers import (
 
 from anabranch.errors import CheckpointError, UsageError
 from anabranch.experiments.report.draw import page_of
-from anabranch.experiments.report.images import grid, png, signed
+from anabranch.experiments.report.layers import grid, png, signed
 from anabranch.experiments.report.page import Chart, Page, Part, Section, Table
 from anabranch.experiments.report.records import binned, read_run
-from anabranch.experiments.report.sections import bins, staleness_charts, task_seconds
+from anabranch.experiments.report.sections import staleness_charts, task_seconds
 from anabranch.experiments.report.several import names, read_runs, several_page
+from anabranch.simulation.charts import staleness_bins
 
 
 @pytest.fixture
@@ -261,6 +262,15 @@ def test_a_comparison(tmp_path: Path) -> None:
     assert ("options", "--data digits") in terms.rows  # type: ignore[union-attr]
 
 
+def test_an_infinite_error_leaves_a_gap_in_a_comparison_curve(tmp_path: Path) -> None:
+    path = write_comparison(tmp_path / "comparison") / "comparison.json"
+    content = json.loads(path.read_text())
+    content["results"]["allreduce"]["runs"][0]["errors"][0] = None
+    path.write_text(json.dumps(content))
+    (curve,) = chart(page_of(path.parent), "Test error against time").figure["data"]
+    assert curve["y"] == [None, 10.0]
+
+
 def test_several_runs(tmp_path: Path) -> None:
     first, second = write_run(tmp_path / "a"), write_run(tmp_path / "b", strategy="allreduce")
     sweep = write_sweep(tmp_path / "sweep")
@@ -301,8 +311,8 @@ def test_names_are_as_short_as_they_can_be() -> None:
 
 
 def test_bins_of_ages_are_single_or_double() -> None:
-    assert bins(3) == [(0, 0), (1, 1), (2, 2), (3, 3)]
-    assert bins(40) == [(0, 0), (1, 1), (2, 2), (3, 4), (5, 8), (9, 16), (17, 32), (33, 64)]
+    assert staleness_bins(3) == [(0, 0), (1, 1), (2, 2), (3, 3)]
+    assert staleness_bins(40) == [(0, 0), (1, 1), (2, 2), (3, 4), (5, 8), (9, 16), (17, 32), (33, 64)]
     assert staleness_charts({"none": {}}) == []
     (found,) = staleness_charts({"many": {"0": 1, "30": 3}})
     assert found.numbers.rows[0] == ("0", "25")

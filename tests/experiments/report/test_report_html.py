@@ -15,8 +15,7 @@ import pytest
 from plotly.offline import get_plotlyjs
 from report_helpers import EVIL, write_comparison, write_reproduction, write_run, write_sweep
 
-from anabranch.experiments.report.draw import page_of
-from anabranch.experiments.report.html import packed_library, rendered, script_json
+from anabranch.experiments.report.draw import packed_library, page_of, render_html, script_json
 from anabranch.experiments.report.page import Page, Section, Table, Tile
 
 VOID = {"meta", "link", "img", "br", "wbr"}
@@ -67,13 +66,13 @@ def page(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactor
 
 @pytest.mark.slow
 def test_the_same_records_give_the_same_bytes(page: Page, tmp_path: Path) -> None:
-    assert rendered(page) == rendered(page)
-    one, other = (rendered(page_of(write_run(tmp_path / name / "run", data="d"))) for name in "ab")
+    assert render_html(page) == render_html(page)
+    one, other = (render_html(page_of(write_run(tmp_path / name / "run", data="d"))) for name in "ab")
     assert one.replace(str(tmp_path / "a"), "") == other.replace(str(tmp_path / "b"), "")
 
 
 def test_nothing_comes_from_outside(page: Page) -> None:
-    found = outline(rendered(page))
+    found = outline(render_html(page))
     sources = [a[key] for _, a in found.elements for key in ("src", "href", "action", "data") if key in a]
     assert all(source.startswith(("data:", "#")) for source in sources)
     assert "default-src 'none'" in next(a["content"] for a in found.all("meta") if "http-equiv" in a)
@@ -82,7 +81,7 @@ def test_nothing_comes_from_outside(page: Page) -> None:
 
 
 def test_it_can_be_read_aloud(page: Page) -> None:
-    found = outline(rendered(page))
+    found = outline(render_html(page))
     assert found.all("html")[0]["lang"] == "en"
     assert len(found.all("h1")) == len(found.all("main")) == len(found.all("nav")) == 1
     assert all(a["alt"] for a in found.all("img"))
@@ -100,18 +99,18 @@ def test_it_can_be_read_aloud(page: Page) -> None:
 
 
 def test_names_are_used_once_and_links_lead_somewhere(page: Page) -> None:
-    found = outline(rendered(page))
+    found = outline(render_html(page))
     names = [a["id"] for _, a in found.elements if "id" in a]
     assert len(set(names)) == len(names)
     assert {a["href"][1:] for a in found.all("a")} <= set(names)
 
 
 def test_any_text_is_text(tmp_path: Path) -> None:
-    html = rendered(page_of(write_run(tmp_path / "run", data=EVIL)))
+    html = render_html(page_of(write_run(tmp_path / "run", data=EVIL)))
     assert EVIL not in html
     assert "&lt;script&gt;alert(1)" in html
     tile, table = Tile(EVIL, EVIL, EVIL), Table(EVIL, (EVIL,), ((EVIL,),))
-    html = rendered(Page(EVIL, EVIL, EVIL, EVIL, (tile,), (Section("s", EVIL, (EVIL,), (table,)),)))
+    html = render_html(Page(EVIL, EVIL, EVIL, EVIL, (tile,), (Section("s", EVIL, (EVIL,), (table,)),)))
     assert EVIL not in html
     assert len(outline(html).all("script")) == 2  # the data and our own: without charts there is no library
     assert html.count("plotly") < 20
@@ -127,7 +126,7 @@ def test_data_cannot_end_their_element() -> None:
 
 def test_the_library_is_plotly_s_own_and_packed(page: Page) -> None:
     assert gzip.decompress(base64.b64decode(packed_library())).decode() == get_plotlyjs()
-    assert len(rendered(page)) < 2.2e6
+    assert len(render_html(page)) < 2.2e6
 
 
 @pytest.mark.processes

@@ -1,6 +1,5 @@
 """The files of a comparison: `comparison.json` with every figure, `comparison.md`, and its pictures."""
 
-import math
 from collections.abc import Sequence
 from dataclasses import asdict
 from pathlib import Path
@@ -11,32 +10,29 @@ from anabranch.experiments.comparison.ranking import answer
 from anabranch.experiments.comparison.study import Study, Trials
 from anabranch.experiments.comparison.tables import all_sheets, markdown
 from anabranch.experiments.comparison.terms import ALONE
-from anabranch.experiments.drawing import draw
-from anabranch.experiments.findings import Line, Panel, Picture, averages
+from anabranch.experiments.report.comparison import curve_charts
 from anabranch.training.measure import DOUBT, Measure
 from anabranch.utils.cores import disturbance
 from anabranch.utils.environment import environment
 from anabranch.utils.files import write_json, write_text
 from anabranch.utils.formatting import counted
+from anabranch.utils.plotting import save_charts
 
 
 def write(study: Study, folder: Path) -> None:
-    """Write all of them.
-
-    Raises:
-        StorageError: the folder is not writable, or full.
-    """
-    picture = curves(study)
-    write_json(folder / "comparison.json", as_data(study))
+    """Write the files of a comparison into `folder`."""
+    content, measure = as_data(study), study.terms.measure
+    title = f"Test {measure.name} against time, and against epochs"
+    write_json(folder / "comparison.json", content)
     write_json(folder / "environment.json", environment())
     lines = [
         f"# {heading(study)}\n",
         f"{answer(study.places, study.target, study.equal_seconds)}\n",
         *map(markdown, all_sheets(study)),
     ]
-    lines += [f"![{picture.title}]({picture.name}.svg)\n", *(f"- {note}" for note in notes(study))]
+    lines += [f"![{title}](curves.svg)\n", *(f"- {note}" for note in notes(study))]
     write_text(folder / "comparison.md", "\n".join(lines) + "\n")
-    draw(picture, folder)
+    save_charts(curve_charts(content, measure, log_y=measure.proportion), title, folder / "curves")
 
 
 def heading(study: Study) -> str:
@@ -50,23 +46,23 @@ def notes(study: Study) -> list[str]:
     terms = study.terms
     where = "virtual, of the simulated cluster" if terms.world == "simulated" else "of this machine's clock, on MPI"
     equal = "examples" if terms.equal == "examples" else "time: as much as one process needs for its epochs"
-    found = [
+    lines = [
         f"Each has the same {equal}; the same initial weights and order of the data for the same seed.",
         f"Learning rates: the best of {terms.budget} each, on {100 * terms.validation:g} % of the training examples, "
         f"held out, with one seed; the other tables' {terms.measure.name}s are the test part's.",
         f"Seconds are {where}. {terms.seeds} seeds each; ± is half of the mean's 95 % interval (Student's t).",
     ]
     if disturbed := disturbance(max(run.others for result in study.results.values() for run in result.runs)):
-        found.append(f"The machine was busy: {disturbed}.")
+        lines.append(f"The machine was busy: {disturbed}.")
     for name, result in study.results.items():
         if idle := [run.remark for run in result.runs if run.remark]:
-            found.append(f"{name} learnt nothing with {len(idle)} of {counted(len(result.runs), 'seed')}: {idle[0]}.")
+            lines.append(f"{name} learnt nothing with {len(idle)} of {counted(len(result.runs), 'seed')}: {idle[0]}.")
     if terms.seeds > 1:
-        found.append(
+        lines.append(
             "Contenders share a place (=) if paired comparisons over the seeds do not tell them apart; they are in "
             "order of what a run costs. The comparisons are at 95 % together (Holm's correction), not each."
         )
-    return found + _of_estimates(study)
+    return lines + _of_estimates(study)
 
 
 def _of_estimates(study: Study) -> list[str]:
@@ -76,39 +72,16 @@ def _of_estimates(study: Study) -> list[str]:
         return []
     first = known[ALONE][0]
     what = "lower bounds of the log-likelihood" if first.bound else "log-likelihoods"
-    found = [f"Figures are {what}, in nats an example: higher is better. Those before a run's end are not checked."]
+    lines = [f"Figures are {what}, in nats an example: higher is better. Those before a run's end are not checked."]
     if first.quotable:
-        found.append(f"Of one process with its first seed: {first.says}")
+        lines.append(f"Of one process with its first seed: {first.says}")
     for name, estimates in known.items():
         if doubts := [one.says for one in estimates if not one.quotable]:
             seeds = f"{len(doubts)} of {counted(study.terms.seeds, 'seed')}"
-            found.append(f"{name} is not quotable ({DOUBT}) with {seeds}. The first: {doubts[0]}")
+            lines.append(f"{name} is not quotable ({DOUBT}) with {seeds}. The first: {doubts[0]}")
     if names := ", ".join(name for name, trials in study.trials.items() if trials.in_doubt):
-        found.append(f"Trials of {names} are not quotable ({DOUBT}): another learning rate may be the best.")
-    return found
-
-
-def curves(study: Study) -> Picture:
-    """The error against time and against epochs, means over the seeds."""
-    by_time, by_epochs, measure = [], [], study.terms.measure
-    for name, result in study.results.items():
-        runs = [run for run in result.runs if run.errors]
-        if not runs:
-            continue
-        length = min(len(run.errors) for run in runs)
-        groups = [[measure.shown(run.errors[at]) for run in runs] for at in range(length)]
-        seconds = tuple(math.fsum(run.seconds[at] for run in runs) / len(runs) for at in range(length))
-        means, spreads = averages(groups)
-        by_time.append(Line(name, seconds, means, spreads))
-        epochs = runs[0].estimate.after_epochs[:length] if runs[0].estimate else range(1, length + 1)
-        by_epochs.append(Line(name, tuple(epochs), means, spreads))
-    unit = "virtual seconds" if study.terms.world == "simulated" else "seconds"
-    label, positive = f"test {measure.label}", measure.proportion
-    panels = (
-        Panel(unit, label, tuple(by_time), log_x=True, log_y=positive, from_zero=positive),
-        Panel(f"epochs {measure.phase}", label, tuple(by_epochs), log_y=positive, from_zero=positive),
-    )
-    return Picture("curves", f"Test {measure.name} against time, and against epochs", panels)
+        lines.append(f"Trials of {names} are not quotable ({DOUBT}): another learning rate may be the best.")
+    return lines
 
 
 def as_data(study: Study) -> dict[str, Any]:
@@ -136,10 +109,10 @@ def _place(number: int, name: str) -> dict[str, Any]:
 
 
 def _run(run: LearningCurve, measure: Measure) -> dict[str, Any]:
-    """With the measure's own name and sign."""
-    found = asdict(run) | {"errors": tuple(map(measure.stored, run.errors)), "final": measure.stored(run.final)}
-    found |= found.pop("estimate") or {}
-    return {f"{measure.key}s" if name == "errors" else name: value for name, value in found.items()}
+    """Convert a learning curve to JSON data, with the measure's own key and sign."""
+    fields = asdict(run) | {"errors": tuple(map(measure.stored, run.errors)), "final": measure.stored(run.final)}
+    fields |= fields.pop("estimate") or {}
+    return {f"{measure.key}s" if name == "errors" else name: value for name, value in fields.items()}
 
 
 def _trials(trials: Trials, measure: Measure) -> Sequence[dict[str, Any]]:

@@ -1,22 +1,18 @@
-"""Charts from series of numbers: lines, bars and heat maps as plotly's JSON, each with its numbers as a table.
+"""The plotly renderer: turns a `ChartSpec` into plotly's JSON and a table of the same numbers.
 
-The JSON is written by hand, so that a page is plain data and quickly made (docs/decisions.md); the tests have plotly
-validate it.
-
-How charts look, on light and on dark ground: plotly templates, and the dashes and marks that go with the colours.
-
-Colours are given out for a whole page (`colours.py`). A series has its dash and mark, too: no colour is ever the only
-sign.
+The JSON is written as plain dictionaries, which is fast and deterministic (docs/decisions.md); the tests have plotly
+validate it. Colours are assigned for a whole page (`page.py`). Each series also has its own dash, marker or pattern, so
+that colour is never the only cue.
 """
 
 import copy
 import math
 import textwrap
 from collections.abc import Sequence
-from dataclasses import dataclass
 from typing import Any
 
 from anabranch.experiments.report.page import DARK, GREY, LIGHT, Chart, Figure, Table
+from anabranch.utils.charts import Axis, ChartSpec, Series, format_value
 from anabranch.utils.formatting import visible
 
 DASHES = ("solid", "dash", "dot", "dashdot", "longdash", "longdashdot")
@@ -25,16 +21,15 @@ PATTERNS = ("", "/", ".", "x", "-", "\\", "|", "+")
 FONT = "system-ui, -apple-system, 'Segoe UI', Roboto, 'Helvetica Neue', Arial, sans-serif"
 
 HEIGHT = 360  # pixels
-MANY_MARKS = 60  # points of a line from where marks would hide it
-MOST_TICKS, CLOSEST = 8, 1.3  # of a logarithmic axis: their number, and the least ratio of two of them
-LEGEND_LETTERS, NAME_LETTERS = 38, 20  # that a phone has room for in a line: of a legend, and beside a bar
-FEW_BARS = 12  # that have room for their values beside each other
+MANY_MARKS = 60  # with more points than this, markers would hide the line
+LEGEND_LETTERS, NAME_LETTERS = 38, 20  # characters per line on a phone: in a legend, and beside a bar
+FEW_BARS = 12  # up to this many bars are labelled with their values
 
 
 def template(
     ink: str, faint: str, grid: str, ground: str, colours: tuple[str, ...], heat: tuple[str, str, str, str]
 ) -> dict[str, Any]:
-    """A plotly template for one ground; `heat`: from nothing to much, and what is right, on a heat map."""
+    """Build the plotly template of a theme. `heat` has three colours for a heat map's scale, then its diagonal's."""
     axis = {
         "gridcolor": grid,
         "linecolor": faint,
@@ -84,81 +79,25 @@ THEMES = {
 }
 
 
-@dataclass(frozen=True)
-class Axis:
-    """What an axis shows.
-
-    Attributes:
-        title: with the unit.
-        log: logarithmic.
-        from_zero: it begins at 0.
-        ticks: where its marks are; by plotly's choice unless given.
-        suffix: after the numbers, such as " %".
-    """
-
-    title: str
-    log: bool = False
-    from_zero: bool = False
-    ticks: tuple[float, ...] = ()
-    suffix: str = ""
-
-
-@dataclass(frozen=True)
-class Series:
-    """A line, or the bars of one colour.
-
-    Attributes:
-        name: in the legend and the table.
-        x: places, or the names of categories.
-        y: values; None breaks the line.
-        spread: of each value, up and down.
-        reference: what the others are compared with: grey.
-        straight: drawn without marks.
-        neutral: a mere quantity, and no run, task or strategy: it has no colour of its own.
-    """
-
-    name: str
-    x: Sequence[float | str]
-    y: Sequence[float | None]
-    spread: Sequence[float] = ()
-    reference: bool = False
-    straight: bool = False
-    neutral: bool = False
+def render_chart(spec: ChartSpec) -> Chart:
+    """Build the plotly figure and the table of a chart. The title is capitalized, since it becomes a heading."""
+    figure = _line_figure(spec) if spec.kind == "lines" else _bar_figure(spec)
+    title = spec.title[:1].upper() + spec.title[1:]
+    return Chart(spec.name, title, spec.note, figure, _data_table(title, spec))
 
 
 def lines(name: str, title: str, note: str, series: Sequence[Series], x: Axis, y: Axis) -> Chart:
-    """A line for each series."""
-    traces, ours, others = [], 0, 0
-    for one in series:
-        number = others if one.reference else ours
-        traces.append(_line(one, number, several=len(series) > 1))
-        ours, others = ours + (not one.reference), others + one.reference
-    figure: Figure = {"data": traces, "layout": layout(x, y)}
-    for key, axis in (("x", x), ("y", y)):
-        if axis.log and not axis.ticks:
-            figure["layout"][f"{key}axis"] |= _log_ticks([value for trace in traces for value in trace[key]])
-    return Chart(name, title, note, figure, numbers(title, series, x, y))
-
-
-def bars(
-    name: str, title: str, note: str, series: Sequence[Series], x: Axis, y: Axis, *, stacked: bool = False
-) -> Chart:
-    """A bar for each value: beside each other, or on each other."""
-    written = stacked or sum(len(one.y) for one in series) <= FEW_BARS
-    traces = [_bars(one, number, stacked=stacked, written=written) for number, one in enumerate(series)]
-    shape = layout(x, y) | {"barmode": "stack" if stacked else "group", "bargap": 0.25, "hovermode": "closest"}
-    shape["uniformtext"] = {"minsize": 10, "mode": "hide"}
-    shape["xaxis"] |= {"type": "category"}
-    return Chart(name, title, note, {"data": traces, "layout": shape}, numbers(title, series, x, y))
+    """Render a line chart that appears only in reports."""
+    return render_chart(ChartSpec(series, x, y, name=name, title=title, note=note))
 
 
 def named_bars(name: str, title: str, note: str, series: Sequence[Series], x: Axis, y: Axis) -> Chart:
-    """A bar for each named thing, lying, so that a phone has room for names.
+    """Render a chart of horizontal bars, which leave room for long category names on a phone.
 
-    The bars of one series have the colours of what they name; several series are stacked, each in its colour.
+    The bars of a single neutral series take the colours of their categories. Several series are stacked.
     """
-    chart = bars(name, title, note, series, x, y, stacked=len(series) > 1)
-    shape, names = chart.figure["layout"], [shown(place) for place in series[0].x]
+    chart = render_chart(ChartSpec(series, x, y, "stacked bars" if len(series) > 1 else "bars", name, title, note))
+    shape, names = chart.figure["layout"], [format_value(category) for category in series[0].x]
     for trace in chart.figure["data"]:
         trace |= {"x": trace["y"], "y": trace["x"], "orientation": "h"}
         if len(series) == 1 and series[0].neutral:
@@ -170,10 +109,33 @@ def named_bars(name: str, title: str, note: str, series: Sequence[Series], x: Ax
     return chart
 
 
-def with_signs(figure: Figure, meanings: dict[str, int]) -> Figure:
-    """The figure with the dash, mark and pattern that each series has throughout its page."""
-    found = copy.deepcopy(figure)
-    for trace in found["data"]:
+def _line_figure(spec: ChartSpec) -> Figure:
+    traces = []
+    for index, series in enumerate(spec.series):
+        style = sum(earlier.reference == series.reference for earlier in spec.series[:index])
+        traces.append(_line_trace(series, style, several=len(spec.series) > 1))
+    shape = layout(spec.x, spec.y)
+    for key, axis in (("x", spec.x), ("y", spec.y)):
+        if axis.log and not axis.ticks:
+            shape[f"{key}axis"] |= _log_ticks([value for trace in traces for value in trace[key]])
+    return {"data": traces, "layout": shape}
+
+
+def _bar_figure(spec: ChartSpec) -> Figure:
+    stacked = spec.kind == "stacked bars"
+    labelled = stacked or sum(len(series.y) for series in spec.series) <= FEW_BARS
+    traces = [_bar_trace(series, style, stacked=stacked, labelled=labelled) for style, series in enumerate(spec.series)]
+    shape = layout(spec.x, spec.y)
+    shape |= {"barmode": "stack" if stacked else "group", "bargap": 0.25, "hovermode": "closest"}
+    shape["uniformtext"] = {"minsize": 10, "mode": "hide"}
+    shape["xaxis"] |= {"type": "category"}
+    return {"data": traces, "layout": shape}
+
+
+def apply_page_styles(figure: Figure, meanings: dict[str, int]) -> Figure:
+    """Copy the figure, giving each series the dash, marker and pattern that it has throughout its page."""
+    styled = copy.deepcopy(figure)
+    for trace in styled["data"]:
         if not isinstance(name := trace.get("meta"), str) or not name:
             continue
         number = [*meanings].index(name)
@@ -182,11 +144,11 @@ def with_signs(figure: Figure, meanings: dict[str, int]) -> Figure:
         else:
             trace["line"]["dash"] = DASHES[number % len(DASHES)]
             trace.setdefault("marker", {})["symbol"] = MARKS[number % len(MARKS)]
-    return found
+    return styled
 
 
 def layout(x: Axis, y: Axis) -> dict[str, Any]:
-    """Of a chart with these axes."""
+    """Build the plotly layout of a chart with these axes."""
     return {
         "height": HEIGHT,
         "margin": {"l": 8, "r": 12, "t": 8, "b": 8},
@@ -205,60 +167,45 @@ def layout(x: Axis, y: Axis) -> dict[str, Any]:
     }
 
 
-def apart(places: Sequence[float]) -> tuple[float, ...]:
-    """Those of ascending positive places that have room for their numbers on a logarithmic axis; the largest has."""
-    least = max(CLOSEST, (places[-1] / places[0]) ** (1 / MOST_TICKS)) if places else CLOSEST
-    kept = list(places[-1:])
-    for place in reversed(places):
-        if kept[-1] / place >= least:
-            kept.append(place)
-    return tuple(reversed(kept))
-
-
-def numbers(caption: str, series: Sequence[Series], x: Axis, y: Axis) -> Table:
-    """The values of all series: a row for each place where all have the same places, else a row for each value."""
+def _data_table(caption: str, spec: ChartSpec) -> Table:
+    """Tabulate the values: a row per position if all series share their positions, otherwise a row per value."""
+    series, x, y = spec.series, spec.x, spec.y
     with_spread = any(any(one.spread) for one in series)
     if all(list(one.x) == list(series[0].x) for one in series) and not with_spread:
         heads = (x.title, *(f"{one.name}, {y.title}" if len(series) > 1 else y.title for one in series))
         rows = [
-            (shown(place), *(shown(one.y[n]) + y.suffix * (one.y[n] is not None) for one in series))
+            (format_value(place), *(format_value(one.y[n]) + y.suffix * (one.y[n] is not None) for one in series))
             for n, place in enumerate(series[0].x if series else ())
         ]
         return Table(caption, heads, tuple(rows))
-    found = []
+    value_rows = []
     for one in series:
         spreads = one.spread or [0.0] * len(one.y)
         for place, value, spread in zip(one.x, one.y, spreads, strict=True):
-            found.append((one.name, shown(place), shown(value), *((f"± {shown(spread)}",) if with_spread else ())))
+            value_rows.append(
+                (
+                    one.name,
+                    format_value(place),
+                    format_value(value),
+                    *((f"± {format_value(spread)}",) if with_spread else ()),
+                )
+            )
     heads = ("series", x.title, y.title, *(("spread",) if with_spread else ()))
-    return Table(caption, heads, tuple(found))
-
-
-def shown(value: float | str | None) -> str:
-    """A number as a person reads it: four digits, and no more after the point than it has."""
-    if value is None:
-        return "–"
-    if isinstance(value, str):
-        return value
-    if not math.isfinite(value):
-        return "infinite"
-    if value == int(value) and abs(value) < 1e15:
-        return f"{int(value):,}"
-    return f"{value:,.4g}" if abs(value) < 1000 else f"{value:,.0f}"
+    return Table(caption, heads, tuple(value_rows))
 
 
 def rounded(values: Sequence[float | str | None]) -> list[float | str | None]:
-    """Six digits: more than a screen has, and shorter. What is infinite or no number is None, for JSON has neither."""
+    """Round floats to six digits and escape strings. Infinity and NaN become None, because JSON has neither."""
     return [_rounded(x) if isinstance(x, float) else plain(x) if isinstance(x, str) else x for x in values]
 
 
 def plain(text: str) -> str:
-    """`text` for plotly, which would take what stands between angle brackets for its own."""
+    """Escape `text`, so that plotly does not read angle brackets as markup."""
     return visible(text).replace("&", "&amp;").replace("<", "&lt;")
 
 
 def _log_ticks(values: Sequence[float | None]) -> dict[str, Any]:
-    """Ticks at 1, 2 and 5, or at powers of ten: plotly's own, at every digit, run into each other."""
+    """Place ticks at 1, 2 and 5, or at powers of ten, because plotly's ticks at every digit overlap."""
     known = [value for value in values if value and value > 0] or [1.0]
     span = max(known) / min(known)
     if span < 5:
@@ -274,56 +221,60 @@ def _rounded(value: float) -> float | None:
     return float(f"{value:.6g}") if math.isfinite(value) else None
 
 
-def _line(one: Series, number: int, *, several: bool) -> Figure:
-    marked = not one.straight and len(one.y) <= MANY_MARKS
-    mark = MARKS[number % len(MARKS)] + ("-open" if one.reference else "")
-    line = {"width": 1.5 if one.reference else 2.2, "dash": DASHES[(number + one.reference) % len(DASHES)]}
+def _line_trace(series: Series, style: int, *, several: bool) -> Figure:
+    marked = series.markers and len(series.y) <= MANY_MARKS
+    mark = MARKS[style % len(MARKS)] + ("-open" if series.reference else "")
+    line = {"width": 1.5 if series.reference else 2.2, "dash": DASHES[(style + series.reference) % len(DASHES)]}
     trace: Figure = {
         "type": "scatter",
         "mode": "lines+markers" if marked else "lines",
-        "name": _wrapped(one.name, LEGEND_LETTERS),
-        "x": rounded(one.x),
-        "y": rounded(one.y),
+        "name": _wrapped(series.name, LEGEND_LETTERS),
+        "x": rounded(series.x),
+        "y": rounded(series.y),
         "line": line,
-        "showlegend": several or not one.neutral,
+        "showlegend": several or not series.neutral,
     }
     if marked:
         trace["marker"] = {"symbol": mark, "size": 8}
-    if any(one.spread):
-        trace["error_y"] = {"type": "data", "array": rounded(one.spread), "thickness": 1, "width": 3}
-    if one.reference:
+    if any(series.spread):
+        trace["error_y"] = {"type": "data", "array": rounded(series.spread), "thickness": 1, "width": 3}
+    if series.reference:
         trace["line"]["color"] = GREY
         trace["marker"] = {"symbol": mark, "size": 8, "color": GREY}
     else:
-        trace["meta"] = "" if one.neutral else one.name
+        trace["meta"] = "" if series.neutral else series.name
     return trace
 
 
-def _bars(one: Series, number: int, *, stacked: bool, written: bool) -> Figure:
+def _bar_trace(series: Series, style: int, *, stacked: bool, labelled: bool) -> Figure:
     return {
         "type": "bar",
-        "meta": "" if one.neutral else one.name,
-        "showlegend": not one.neutral,
-        "name": _wrapped(one.name, LEGEND_LETTERS),
-        "x": [plain(shown(place)) for place in one.x],
-        "y": rounded(one.y),
-        "text": [shown(value) for value in one.y] if written else [],
+        "meta": "" if series.neutral else series.name,
+        "showlegend": not series.neutral,
+        "name": _wrapped(series.name, LEGEND_LETTERS),
+        "x": [plain(format_value(place)) for place in series.x],
+        "y": rounded(series.y),
+        "text": [format_value(value) for value in series.y] if labelled else [],
         "textposition": "inside" if stacked else "outside",
         "textangle": 0,
         "insidetextanchor": "middle",
         "cliponaxis": False,
-        "marker": {"pattern": {"shape": PATTERNS[number % len(PATTERNS)]}},
+        "marker": {"pattern": {"shape": PATTERNS[style % len(PATTERNS)]}},
     }
 
 
 def _axis(axis: Axis) -> dict[str, Any]:
-    found: dict[str, Any] = {"title": {"text": plain(axis.title)}}
+    settings: dict[str, Any] = {"title": {"text": plain(axis.title)}}
     if axis.log:
-        found |= {"type": "log"}
+        settings |= {"type": "log"}
     if axis.ticks:
-        found |= {"tickmode": "array", "tickvals": list(axis.ticks), "ticktext": [shown(tick) for tick in axis.ticks]}
+        settings |= {
+            "tickmode": "array",
+            "tickvals": list(axis.ticks),
+            "ticktext": [format_value(tick) for tick in axis.ticks],
+        }
     if axis.from_zero and not axis.log:
-        found |= {"rangemode": "tozero"}
+        settings |= {"rangemode": "tozero"}
     if axis.suffix:
-        found |= {"ticksuffix": axis.suffix}
-    return found
+        settings |= {"ticksuffix": axis.suffix}
+    return settings

@@ -1,15 +1,16 @@
-"""The page of a comparison: strategies on equal terms, as `anabranch compare` has found them."""
+"""The page of a comparison: strategies on equal terms, as `anabranch compare` has ranked them."""
 
 from collections.abc import Sequence
 from pathlib import Path
 from statistics import mean, stdev
 
-from anabranch.experiments.report.charts import Axis, Series, apart, lines, named_bars
+from anabranch.experiments.report.charts import lines, named_bars, render_chart
 from anabranch.experiments.report.learning import epoch_axis
 from anabranch.experiments.report.page import Chart, Page, Section, Table, Tile
 from anabranch.experiments.report.records import Json, read_json
 from anabranch.experiments.report.sections import environment_table, pairs
 from anabranch.training.measure import Measure, measure_of
+from anabranch.utils.charts import Axis, ChartSpec, Series, thin_log_ticks
 from anabranch.utils.formatting import counted
 
 FASTER = "times as fast"
@@ -26,31 +27,32 @@ def comparison_page(folder: Path) -> Page:
     Raises:
         CheckpointError: a file is damaged.
     """
-    found: Json = read_json(folder / "comparison.json")
-    measure = measure_of(found["terms"].get("finetuning"))
+    comparison: Json = read_json(folder / "comparison.json")
+    measure = measure_of(comparison["terms"].get("finetuning"))
     environment = folder / "environment.json"
+    curves = [render_chart(spec) for spec in curve_charts(comparison, measure) if spec.series]
     sections = [
-        Section("ranking", "Ranking", (), (*map(sheet, found["tables"]), *times_as_fast(found["tables"][0]))),
-        Section("curves", "How they learnt", (), tuple(curves(found, measure))),
-        rates_section(found["trials"], measure),
-        Section("notes", "What to know", tuple(found["notes"])),
-        setup_section(found["terms"], read_json(environment) if environment.is_file() else None),
+        Section("ranking", "Ranking", (), (*map(sheet, comparison["tables"]), *times_as_fast(comparison["tables"][0]))),
+        Section("curves", "How they learnt", (), tuple(curves)),
+        rates_section(comparison["trials"], measure),
+        Section("notes", "What to know", tuple(comparison["notes"])),
+        setup_section(comparison["terms"], read_json(environment) if environment.is_file() else None),
     ]
-    verdict = found["verdict"].rstrip(".")
+    verdict = comparison["verdict"].rstrip(".")
     filled = tuple(section for section in sections if section.text or section.parts)
     title = f"{verdict} · {folder.resolve().name}"
-    return Page("Comparison", title, verdict, f"{found['heading']}.", tiles(found, measure), filled)
+    return Page("Comparison", title, verdict, f"{comparison['heading']}.", tiles(comparison, measure), filled)
 
 
-def tiles(found: Json, measure: Measure) -> tuple[Tile, ...]:
+def tiles(comparison: Json, measure: Measure) -> tuple[Tile, ...]:
     """The key figures."""
-    first = [place["name"] for place in found["ranking"] if place["place"] == found["ranking"][0]["place"]]
-    runs = sum(len(result["runs"]) for result in found["results"].values())
+    first = [place["name"] for place in comparison["ranking"] if place["place"] == comparison["ranking"][0]["place"]]
+    runs = sum(len(result["runs"]) for result in comparison["results"].values())
     return (
         Tile("First place", ", ".join(first), "shared" if len(first) > 1 else ""),
-        Tile("Target", measure.text(measure.sign * found[f"target_{measure.key}"]), f"test {measure.name}"),
-        Tile("Contenders", str(len(found["results"]))),
-        Tile("Runs that count", str(runs), f"{counted(found['terms']['seeds'], 'seed')} each"),
+        Tile("Target", measure.text(measure.sign * comparison[f"target_{measure.key}"]), f"test {measure.name}"),
+        Tile("Contenders", str(len(comparison["results"]))),
+        Tile("Runs that count", str(runs), f"{counted(comparison['terms']['seeds'], 'seed')} each"),
     )
 
 
@@ -70,44 +72,48 @@ def times_as_fast(ranking: Json) -> list[Chart]:
     ]
 
 
-def curves(found: Json, measure: Measure) -> list[Chart]:
-    """The error against time and against epochs, means over the seeds."""
-    virtual = found["terms"]["world"] == "simulated"
+def curve_charts(comparison: Json, measure: Measure, *, log_y: bool = False) -> list[ChartSpec]:
+    """Describe the mean test error over the seeds, against time and against epochs, from `comparison.json`."""
     by_time, by_epoch, key = [], [], f"{measure.key}s"
-    for name, result in found["results"].items():
+    for name, result in comparison["results"].items():
         runs = [run for run in result["runs"] if run[key]]
         if not runs:
             continue
         length = min(len(run[key]) for run in runs)
-        errors = [[measure.scale * run[key][n] for run in runs] for n in range(length)]
-        means, spread = list(map(mean, errors)), [stdev(group) if len(group) > 1 else 0.0 for group in errors]
+        errors = [[run[key][n] for run in runs] for n in range(length)]
+        means, spread = zip(*(_mean_and_deviation(group, measure.scale) for group in errors), strict=True)
         by_time.append(Series(name, [mean(run["seconds"][n] for run in runs) for n in range(length)], means, spread))
         by_epoch.append(Series(name, list(runs[0].get("after_epochs", range(1, length + 1)))[:length], means, spread))
-    if not by_time:
-        return []
-    note = "Means over the seeds, with their standard deviation."
-    epochs = Axis(f"epoch {measure.phase}", ticks=epoch_axis(by_epoch).ticks)
-    error = Axis(f"test {measure.label}", from_zero=measure.proportion)
-    clock = Axis("virtual seconds" if virtual else "seconds", log=True)
+    title, note = f"Test {measure.name} against", "Means over the seeds, with their standard deviation."
+    clock = Axis("virtual seconds" if comparison["terms"]["world"] == "simulated" else "seconds", log=True)
+    epochs = Axis(f"epoch {measure.phase}", ticks=epoch_axis(by_epoch).ticks if by_epoch else ())
+    error = Axis(f"test {measure.label}", log=log_y, from_zero=measure.proportion)
     return [
-        lines("against-time", f"Test {measure.name} against time", note, by_time, clock, error),
-        lines("against-epochs", f"Test {measure.name} against epochs", note, by_epoch, epochs, error),
+        ChartSpec(by_time, clock, error, name="against-time", title=f"{title} time", note=note),
+        ChartSpec(by_epoch, epochs, error, name="against-epochs", title=f"{title} epochs", note=note),
     ]
+
+
+def _mean_and_deviation(errors: Sequence[float | None], scale: float) -> tuple[float | None, float]:
+    scaled = [scale * error for error in errors if error is not None]
+    if len(scaled) < len(errors):  # an infinite error is stored as null
+        return None, 0.0
+    return mean(scaled), stdev(scaled) if len(scaled) > 1 else 0.0
 
 
 def rates_section(trials: Json, measure: Measure) -> Section:
     """How the learning rates were found; empty where nobody had one to choose."""
     series = [
         Series(name, [one["learning_rate"] for one in known], [measure.scale * one[measure.key] for one in known])
-        for name, found in trials.items()
-        if (known := sorted((o for o in found if o[measure.key] is not None), key=lambda o: float(o["learning_rate"])))
+        for name, tried in trials.items()
+        if (known := sorted((o for o in tried if o[measure.key] is not None), key=lambda o: float(o["learning_rate"])))
     ]
     if not series:
         return Section("rates", "Learning rates")
     note = "On the examples that were held out from training, with one seed. A rate that diverged has no point."
     rates = sorted({float(rate) for one in series for rate in one.x})
     axes = (
-        Axis("learning rate", log=True, ticks=apart(rates)),
+        Axis("learning rate", log=True, ticks=thin_log_ticks(rates)),
         Axis(f"validation {measure.label}", from_zero=measure.proportion),
     )
     chart = lines(

@@ -1,16 +1,25 @@
-"""What the layers have learnt, as images: receptive fields or filters from the weights, and what the run kept."""
+"""The images of a report: receptive fields, filters, reconstructions and samples, tiled and encoded as PNG."""
 
+import io
 import math
 from collections.abc import Mapping, Sequence
+from typing import Any
 
 import numpy as np
+from numpy.typing import NDArray
+from PIL import Image
 
-from anabranch.experiments.report.charts import shown
-from anabranch.experiments.report.images import WIDEST, Values, coloured, columns_for, grid, png, shown_size, signed
 from anabranch.experiments.report.page import SIGNS, Picture, Section, Table
 from anabranch.experiments.report.records import Json, Run, read_tensors
+from anabranch.utils.charts import format_value
 from anabranch.utils.formatting import counted
 
+Pixels = NDArray[np.uint8]
+Values = NDArray[Any]
+
+GAP = 1  # pixels between the tiles of a grid
+WIDEST = 340  # CSS pixels of a grid
+NEGATIVE, NOTHING, POSITIVE = (0, 114, 178), (250, 250, 250), (213, 94, 0)  # Okabe and Ito's blue and vermillion
 STRIP, STRIP_WIDTH = 8, 480  # images in a row of a strip, and its CSS pixels
 
 
@@ -126,7 +135,7 @@ def numbers(caption: str, unit: str, names: Sequence[int], values: Values, kind:
     """Of each unit, `names` [n], the length of its `values` [n, …] as a vector, and their ends."""
     flat = values.reshape(len(values), -1)
     columns = zip(names, _lengths(flat), flat.min(axis=1), flat.max(axis=1), strict=True)
-    rows = tuple((str(name), *(shown(float(value)) for value in others)) for name, *others in columns)
+    rows = tuple((str(name), *(format_value(float(value)) for value in others)) for name, *others in columns)
     return Table(caption, (unit, "length", f"least {kind}", f"largest {kind}"), rows)
 
 
@@ -208,3 +217,54 @@ def _maps(layer: Json, values: Values) -> Picture:
 def _listed(words: list[str]) -> str:
     """For example "Conv2d, ReLU and MaxPool2d"."""
     return " and ".join([", ".join(words[:-1]), words[-1]] if len(words) > 1 else words)
+
+
+def png(pixels: Pixels) -> bytes:
+    """Encode grey [height, width], RGB [height, width, 3] or RGBA pixels as PNG, reproducibly."""
+    buffer = io.BytesIO()
+    Image.fromarray(pixels).save(buffer, format="PNG", optimize=True)
+    return buffer.getvalue()
+
+
+def columns_for(count: int) -> int:
+    """Return the number of columns that makes a grid of `count` tiles about square."""
+    return max(1, math.ceil(math.sqrt(count)))
+
+
+def signed(weights: Values) -> Pixels:
+    """Map weights [n, height, width] to RGB tiles by sign. Each tile has its own scale, and zero is white."""
+    largest = np.abs(weights).max(axis=(1, 2), keepdims=True)
+    scaled = weights / np.where(largest > 0, largest, 1.0)
+    ends = np.where(scaled[..., None] < 0, np.array(NEGATIVE), np.array(POSITIVE))
+    amount = np.abs(scaled)[..., None]
+    colours: Pixels = np.round(np.array(NOTHING) * (1 - amount) + ends * amount).astype(np.uint8)
+    return colours
+
+
+def coloured(filters: Values) -> Pixels:
+    """Map filters [n, 3, height, width] to RGB tiles. Each tile has its own scale, and zero is grey."""
+    largest = np.abs(filters).max(axis=(1, 2, 3), keepdims=True)
+    scaled = filters / np.where(largest > 0, largest, 1.0)
+    colours: Pixels = np.round(127.5 * (1 + scaled)).astype(np.uint8).transpose(0, 2, 3, 1)
+    return colours
+
+
+def grid(tiles: Pixels, columns: int) -> Pixels:
+    """Arrange grey [n, height, width] or RGB tiles in one RGBA image with transparent gaps."""
+    if tiles.ndim == 3:
+        tiles = np.repeat(tiles[..., None], 3, axis=3)
+    tiles = np.concatenate([tiles, np.full((*tiles.shape[:3], 1), 255, np.uint8)], axis=3)
+    count, height, width, _ = tiles.shape
+    rows = -(-count // columns)
+    whole: Pixels = np.zeros((rows * (height + GAP) - GAP, columns * (width + GAP) - GAP, 4), np.uint8)
+    for n, tile in enumerate(tiles):
+        top, left = n // columns * (height + GAP), n % columns * (width + GAP)
+        whole[top : top + height, left : left + width] = tile
+    return whole
+
+
+def shown_size(picture: Values, widest: int = WIDEST) -> tuple[int, int]:
+    """Return the display size (width, height): the largest whole magnification that fits, at least 1."""
+    height, width = picture.shape[:2]
+    times = max(1, widest // width)
+    return width * times, height * times

@@ -2,9 +2,10 @@
 
 from collections.abc import Iterator, Sequence
 
-from anabranch.experiments.report.charts import Axis, Series, lines
+from anabranch.experiments.report.charts import lines
 from anabranch.experiments.report.page import Chart, Section
 from anabranch.experiments.report.records import Json, Run, held_out
+from anabranch.utils.charts import Axis, Series
 from anabranch.utils.formatting import likelihood_lines
 
 FEW_EPOCHS = 12  # that all have a number on the axis
@@ -168,7 +169,7 @@ def step_charts(runs: Sequence[Run]) -> list[Chart]:
     if len(runs) != 1 or not runs[0].steps:
         return []
     series = [
-        Series(task, [at for at, _ in points], [loss for _, loss in points], straight=True)
+        Series(task, [at for at, _ in points], [loss for _, loss in points], markers=False)
         for task, points in runs[0].steps.items()
     ]
     note = "Of the updates that the first rank made, as means of up to a hundred parts of each task."

@@ -1,14 +1,16 @@
 """The page of a reproduction: a paper's tables and figures, its own numbers beside ours."""
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
-from anabranch.experiments.report.charts import Axis, Series, apart, lines, shown
+from anabranch.experiments.findings import chart_from_json
+from anabranch.experiments.report.charts import render_chart
 from anabranch.experiments.report.page import Chart, Finding, Page, Section, Table, Tile
 from anabranch.experiments.report.records import Json, read_json
 from anabranch.experiments.report.sections import environment_table
+from anabranch.utils.charts import data_ticks, format_value
 from anabranch.utils.formatting import counted, seconds_text
 
 # What each paper found, and whether the tables of a `results.json` bear it out.
@@ -67,7 +69,7 @@ def ordered(low: str, high: str, rows: Sequence[Json]) -> Judgement:
     pair = known[low], known[high]
     noise = max(row["deviation"] or 0.0 for row in pair)
     rule = f"Must be lower for “{low}” than for “{high}”"
-    rule += f", by more than the runs' deviation of {shown(noise)}" if noise else ""
+    rule += f", by more than the runs' deviation of {format_value(noise)}" if noise else ""
     return pair[1]["ours"] - pair[0]["ours"] > noise, f"{rule}. Found: {'; '.join(map(_told, pair))}."
 
 
@@ -186,12 +188,11 @@ def _each(rows: Sequence[Json], rule: str, excess: Callable[[float, float], floa
 
 
 def _told(row: Json) -> str:
-    ours = f"place {shown(row['ours'])}" if row["unit"] == "place" else f"{shown(row['ours'])} {row['unit']}"
-    paper = "" if row["paper"] is None else f" ({row['source']}: {shown(row['paper'])})"
+    ours = (
+        f"place {format_value(row['ours'])}" if row["unit"] == "place" else f"{format_value(row['ours'])} {row['unit']}"
+    )
+    paper = "" if row["paper"] is None else f" ({row['source']}: {format_value(row['paper'])})"
     return f"{row['label']}, {'target not reached' if row['ours'] is None else ours}{paper}"
-
-
-FEW_PLACES = 8  # that are all named on the axis
 
 
 def is_reproduction(folder: Path) -> bool:
@@ -295,17 +296,11 @@ def figures_section(results: Json) -> Section:
 
 
 def panel_chart(name: str, title: str, panel: Json) -> Chart:
-    """One pair of axes of a figure."""
-    series = [
-        Series(line["name"], line["x"], line["y"], line["spread"] or (), reference=line["paper"])
-        for line in panel["lines"]
-    ]
-    places = sorted({x for line in panel["lines"] for x in line["x"]})
-    ticks = apart(places) if panel["log_x"] else places if len(places) <= FEW_PLACES else []
-    x = Axis(panel["x"], log=panel["log_x"], ticks=tuple(ticks))
-    y = Axis(panel["y"], log=panel["log_y"], from_zero=panel["from_zero"])
-    alone = f", {series[0].name}" if len(series) == 1 else ""
-    return lines(name, title, f"{panel['y'][:1].upper()}{panel['y'][1:]} against {panel['x']}{alone}.", series, x, y)
+    """Render one stored panel of a figure."""
+    spec = chart_from_json(panel)
+    only = f", {spec.series[0].name}" if len(spec.series) == 1 else ""
+    note = f"{spec.y.title[:1].upper()}{spec.y.title[1:]} against {spec.x.title}{only}."
+    return render_chart(replace(spec, x=replace(spec.x, ticks=data_ticks(spec)), name=name, title=title, note=note))
 
 
 def tables_section(results: Json) -> Section:
@@ -321,7 +316,7 @@ def comparison(table: Json) -> Table:
         (
             one["label"],
             one["series"],
-            *(shown(one[key]) for key in ("paper", "ours", "deviation")),
+            *(format_value(one[key]) for key in ("paper", "ours", "deviation")),
             str(len(one["runs"])),
             "–" if one["difference"] is None else f"{one['difference']:+,.4g}",
             one["note"],

@@ -3,13 +3,13 @@
 from collections.abc import Sequence
 from pathlib import Path
 
-from anabranch.experiments.report.charts import Axis, Series, layout, lines, plain, shown
-from anabranch.experiments.report.images import png
-from anabranch.experiments.report.layers import layers_section
+from anabranch.experiments.report.charts import layout, lines, plain
+from anabranch.experiments.report.layers import layers_section, png
 from anabranch.experiments.report.learning import learning_section
 from anabranch.experiments.report.page import Badge, Chart, Figure, Page, Section, Table, Tags, Tile
 from anabranch.experiments.report.records import Json, Run, read_tensors
 from anabranch.experiments.report.sections import asynchrony_section, setup_section, time_section
+from anabranch.utils.charts import Axis, Series, format_value
 from anabranch.utils.formatting import amount, counted, likelihood_lines, regression_text, seconds_text
 
 # What the classifier took for what: the confusion matrix, and the examples about which it is most wrong.
@@ -51,7 +51,7 @@ def regression_section(found: Json, part: str) -> Section:
     ends = [targets[0], targets[-1]]
     series = [
         Series(f"{part} examples", targets, predicted),
-        Series("exact", ends, ends, reference=True, straight=True),
+        Series("exact", ends, ends, reference=True, markers=False),
     ]
     chart = lines(
         "predictions",
@@ -134,7 +134,7 @@ def worst(folder: Path, mistakes: Sequence[Json], part: str) -> list[Tags | Tabl
 
 def _cells(name: str, counts: Sequence[Sequence[int | None]], classes: Sequence[str], written: bool) -> Figure:
     labels = [plain(name) for name in classes]
-    text = {"text": [["" if n is None else shown(n) for n in row] for row in counts], "texttemplate": "%{text}"}
+    text = {"text": [["" if n is None else format_value(n) for n in row] for row in counts], "texttemplate": "%{text}"}
     return {
         "type": "heatmap",
         "name": name,
@@ -193,7 +193,7 @@ def verdict(run: Run) -> str:
         line = likelihood_lines(summary["likelihood"])[-1]
         return line[0].upper() + line[1:]
     last = summary["tasks"][-1]
-    return f"{last['quantity'].capitalize()} {shown(last['error'])}"
+    return f"{last['quantity'].capitalize()} {format_value(last['error'])}"
 
 
 def lede(run: Run) -> str:

@@ -1,13 +1,14 @@
 """Sections that several reports share: settings, time breakdown and staleness."""
 
-from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
-from anabranch.experiments.report.charts import Axis, Series, bars, named_bars, shown
+from anabranch.experiments.report.charts import named_bars, render_chart
 from anabranch.experiments.report.learning import time_charts
 from anabranch.experiments.report.page import Chart, Section, Table
 from anabranch.experiments.report.records import Json, Run
+from anabranch.simulation.charts import staleness_chart, time_shares_chart
+from anabranch.utils.charts import Axis, Series, format_value
 from anabranch.utils.formatting import digits, seconds_text
 
 NAMES = {
@@ -76,12 +77,6 @@ def written(value: object) -> str:
     return f"{value:g}" if isinstance(value, float) else str(value)
 
 
-# What the time went to: seconds and speed of the tasks, and the shares of computing, waiting and communicating.
-
-
-KINDS = ("computing", "communicating", "waiting")
-
-
 def time_section(run: Run) -> Section:
     """Where the seconds of a run went."""
     if not run.summary:
@@ -90,7 +85,7 @@ def time_section(run: Run) -> Section:
     tasks = run.summary["tasks"]
     charts: list[Chart | Table] = [task_seconds(run.summary), *time_charts([run])]
     if run.row:
-        charts.append(share_chart([run.row]))
+        charts.append(render_chart(time_shares_chart([run.row])))
     return Section("time", "Where the time went", (), (*charts, task_table(tasks)))
 
 
@@ -117,10 +112,10 @@ def task_table(tasks: Sequence[Json]) -> Table:
         (
             task["task"],
             str(task["epochs"]),
-            f"{task['quantity']} {shown(task['error'])}",
+            f"{task['quantity']} {format_value(task['error'])}",
             seconds_text(task["seconds"]),
-            shown(task["samples_per_second"] and round(task["samples_per_second"])),
-            shown(task.get("gflop_per_second")),
+            format_value(task["samples_per_second"] and round(task["samples_per_second"])),
+            format_value(task.get("gflop_per_second")),
             _share(task.get("fraction_of_limit")),
         )
         for task in tasks
@@ -128,20 +123,8 @@ def task_table(tasks: Sequence[Json]) -> Table:
     return Table("The tasks of the run", heads, tuple(rows))
 
 
-def share_chart(rows: Sequence[Json]) -> Chart:
-    """What the simulated workers' time went to, for each number of workers."""
-    places = [str(row["workers"]) for row in rows]
-    series = [Series(kind, places, [round(100 * (row[kind] or 0.0), 1) for row in rows]) for kind in KINDS]
-    note = "Of all workers together. Waiting is for others or in a queue, communicating for bytes under way."
-    axes = Axis("workers"), Axis("share of the time, %", from_zero=True)
-    return bars("shares", "What the workers' time went to", note, series, *axes, stacked=True)
-
-
 def _share(fraction: float | None) -> str:
     return "–" if fraction is None else f"{digits(100 * fraction)} %"
-
-
-MANY_AGES = 24  # from where the bars of a histogram are made wider
 
 
 def asynchrony_section(run: Run) -> Section | None:
@@ -157,45 +140,9 @@ def asynchrony_section(run: Run) -> Section | None:
 
 
 def staleness_charts(histograms: Mapping[str, Mapping[str, int]]) -> list[Chart]:
-    """A histogram for each name, in per cent of its pushes; none where nothing was pushed."""
-    counted = {name: Counter({int(age): n for age, n in ages.items()}) for name, ages in histograms.items()}
-    counted = {name: ages for name, ages in counted.items() if ages}
-    if not counted:
-        return []
-    places = bins(max(max(ages) for ages in counted.values()))
-    series = [
-        Series(name, [label(low, high) for low, high in places], [share(ages, low, high) for low, high in places])
-        for name, ages in counted.items()
-    ]
-    means = "; ".join(f"{name} {shown(mean(ages))}" for name, ages in counted.items())
-    axes = Axis("versions late"), Axis("pushes, %", from_zero=True)
-    return [bars("staleness-chart", "How many versions late pushes came", f"Mean: {means}.", series, *axes)]
-
-
-def bins(oldest: int) -> list[tuple[int, int]]:
-    """Ages (first, last) of each bar: one age each, or where they are many, 0, 1, 2, 3 to 4, 5 to 8, and so on."""
-    if oldest < MANY_AGES:
-        return [(age, age) for age in range(oldest + 1)]
-    found, low, high = [(0, 0), (1, 1)], 2, 2
-    while low <= oldest:
-        found.append((low, high))
-        low, high = high + 1, 2 * high
-    return found
-
-
-def label(low: int, high: int) -> str:
-    """Of a bar."""
-    return str(low) if low == high else f"{low}–{high}"
-
-
-def share(ages: Counter[int], low: int, high: int) -> float:
-    """Of the pushes that are `low` to `high` versions old, in per cent."""
-    return round(100 * sum(n for age, n in ages.items() if low <= age <= high) / ages.total(), 3)
-
-
-def mean(ages: Counter[int]) -> float:
-    """Of the ages."""
-    return sum(age * n for age, n in ages.items()) / ages.total()
+    """Render the staleness chart of named histograms; return an empty list if nothing was pushed."""
+    spec = staleness_chart(histograms)
+    return [render_chart(spec)] if spec else []
 
 
 def traffic_table(traffic: Mapping[str, Json]) -> Table:
@@ -212,10 +159,10 @@ def _figures(traffic: Json, fates: Sequence[str]) -> Sequence[str]:
     used: dict[str, Any] = traffic["examples"]
     waiting, rate = traffic.get("waiting"), traffic.get("bytes_per_second")
     return (
-        shown(traffic["pushes"]),
-        shown(traffic["fetches"]),
-        *(shown(used.get(fate, 0)) for fate in fates),
+        format_value(traffic["pushes"]),
+        format_value(traffic["fetches"]),
+        *(format_value(used.get(fate, 0)) for fate in fates),
         "–" if waiting is None else f"{100 * waiting:.1f} %",
-        "–" if rate is None else shown(rate / 1e6),
+        "–" if rate is None else format_value(rate / 1e6),
         ", ".join(map(str, traffic["dead_workers"])) or "none",
     )

@@ -5,12 +5,13 @@ from pathlib import Path
 from typing import Any
 
 from anabranch.errors import UsageError
-from anabranch.experiments.report.charts import Axis, Series, named_bars, shown
+from anabranch.experiments.report.charts import named_bars
 from anabranch.experiments.report.learning import error_axis, learning_section, short, time_charts
 from anabranch.experiments.report.page import Chart, Page, Section, Table, Tile
 from anabranch.experiments.report.records import Run, held_out, is_run, read_run
 from anabranch.experiments.report.sections import staleness_charts, written
 from anabranch.experiments.report.simulation import is_simulation
+from anabranch.utils.charts import Axis, Series, format_value
 from anabranch.utils.formatting import counted, seconds_text
 
 UNIMPORTANT = {("run", "out"), ("run", "checkpoint_seconds")}
@@ -139,7 +140,7 @@ def _row(run: Run) -> tuple[str, ...]:
         parallel["world"],
         "–" if value is None else f"{100 * value:.2f} %",
         seconds_text(summary["seconds"]) if summary else "not finished",
-        shown(summary["samples_per_second"] and round(summary["samples_per_second"])) if summary else "–",
+        format_value(summary["samples_per_second"] and round(summary["samples_per_second"])) if summary else "–",
     )
 
 

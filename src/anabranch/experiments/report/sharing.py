@@ -4,11 +4,12 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from anabranch.experiments.report.charts import Axis, Series, lines, named_bars, shown
+from anabranch.experiments.report.charts import lines, named_bars
 from anabranch.experiments.report.page import GREEN, VIOLET, Chart, Page, Picture, Section, Table, Tile
 from anabranch.experiments.report.records import Json, read_json, read_toml
 from anabranch.experiments.report.simulation import cluster_section, drawn, time_line
 from anabranch.training.reading import damaged
+from anabranch.utils.charts import Axis, Series, format_value
 from anabranch.utils.formatting import counted, seconds_text
 
 SHARES = "shares.json"
@@ -42,11 +43,11 @@ def sharing_page(folder: Path) -> Page:
 def tiles(best: Json) -> tuple[Tile, ...]:
     """The key figures of the best way."""
     return (
-        Tile("Replicas", shown(best["replicas"]), "of the network"),
-        Tile("Ranks", shown(best["ranks"]), "of each replica"),
+        Tile("Replicas", format_value(best["replicas"]), "of the network"),
+        Tile("Ranks", format_value(best["ranks"]), "of each replica"),
         Tile("A step", seconds_text(best["step"]), "in each replica"),
         Tile("Gradients", seconds_text(best["exchange"]), "to average over the replicas"),
-        Tile("Weights", shown(best["parameters"]), "of the rank that has the most"),
+        Tile("Weights", format_value(best["parameters"]), "of the rank that has the most"),
     )
 
 
@@ -83,11 +84,11 @@ def ranks_section(rows: Sequence[Json]) -> Section:
     )
     figures = tuple(
         (
-            shown(row["ranks"]),
+            format_value(row["ranks"]),
             seconds_text(row["seconds"]),
-            shown(row["parameters"]),
-            shown(row["sent"] / 1e6),
-            *(shown(round(100 * row[kind], 1)) for kind in ("computing", "waiting", "communicating")),
+            format_value(row["parameters"]),
+            format_value(row["sent"] / 1e6),
+            *(format_value(round(100 * row[kind], 1)) for kind in ("computing", "waiting", "communicating")),
         )
         for row in rows
     )

@@ -5,17 +5,19 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from anabranch.experiments.report.charts import Axis, Series, apart, lines, shown
-from anabranch.experiments.report.images import size_of
+from PIL import Image
+
+from anabranch.experiments.report.charts import render_chart
 from anabranch.experiments.report.learning import epoch_charts, test_error_charts, time_charts
 from anabranch.experiments.report.page import BLUE, VERMILLION, YELLOW, Chart, Page, Picture, Section, Table, Tile
 from anabranch.experiments.report.records import Json, Run, held_out, read_json, read_run, read_toml
-from anabranch.experiments.report.sections import pairs, setup_section, share_chart, staleness_charts
+from anabranch.experiments.report.sections import pairs, setup_section, staleness_charts
+from anabranch.simulation import charts
 from anabranch.simulation.sweep import FINISHED, Row, base_workers, captions, place, relative
+from anabranch.utils.charts import format_value
 from anabranch.utils.formatting import counted, digits, seconds_text
 
 WIDEST = 1072  # CSS pixels of the page
-WIDE = 8  # the ratio of the largest to the smallest number of workers from which an axis is logarithmic
 
 
 @dataclass(frozen=True)
@@ -142,31 +144,17 @@ def tiles(sweep: Sweep) -> tuple[Tile, ...]:
 def scaling_section(sweep: Sweep) -> Section:
     """Time, speed-up and efficiency."""
     rows = sweep.rows
-    speed_up = against_workers(rows, "speed_up", "reached")
-    base = base_workers(rows)
-    counts = [row["workers"] for row in rows]
-    ideal = Series("ideal", counts, [n / (base or 1) for n in counts], reference=True)
-    charts = [
-        _chart("epoch-time", "Time of an epoch", rows, "seconds_per_epoch", "virtual seconds"),
-        lines(
-            "speed-up",
-            "Speed-up",
-            f"Against {counted(base, 'worker')}; the dashed line is the ideal." if base else "",
-            [ideal, speed_up],
-            workers_axis(rows),
-            Axis("speed-up", log=is_wide(rows), ticks=apart(counts) if is_wide(rows) else ()),
-        ),
-        _chart("traffic", "Traffic", rows, "bytes_per_worker", "MB sent by each worker", 1e-6),
-    ]
-    if any(row["efficiency"] is not None for row in rows):
-        charts.insert(2, _chart("efficiency", "Efficiency", rows, "efficiency", "speed-up / workers, %", 100.0))
+    efficiency = charts.efficiency_chart(rows)
+    specs = [charts.epoch_time_chart(rows), charts.speed_up_chart(rows), charts.traffic_chart(rows)]
+    if efficiency.values:
+        specs.insert(2, efficiency)
     text = [f"{line[:1].upper()}{line[1:]}." for line in captions(rows, sweep.target)]
-    return Section("scaling", "How it scales", tuple(text), (*charts, rows_table(sweep)))
+    return Section("scaling", "How it scales", tuple(text), (*map(render_chart, specs), rows_table(sweep)))
 
 
 def time_section(sweep: Sweep) -> Section:
     """What the time went to, and who did what when."""
-    parts: list[Chart | Picture] = [share_chart(sweep.rows)]
+    parts: list[Chart | Picture] = [render_chart(charts.time_shares_chart(sweep.rows))]
     path = sweep.folder / "timeline.png"
     text = []
     if path.is_file():
@@ -185,33 +173,27 @@ def time_line(path: Path, of: str = "Of the run with the most workers that has o
 
 def drawn(path: Path, title: str, note: str, alt: str) -> Picture:
     """A picture from a file, as wide as the page at most."""
-    png = path.read_bytes()
-    width, height = size_of(png)
-    shown = (min(width, WIDEST), round(height * min(1.0, WIDEST / width)))
-    return Picture(title, note, alt, png, shown, wide=True, smooth=True)
+    with Image.open(path) as image:
+        width, height = image.size
+    size = (min(width, WIDEST), round(height * min(1.0, WIDEST / width)))
+    return Picture(title, note, alt, path.read_bytes(), size, wide=True, smooth=True)
 
 
 def learning_section(sweep: Sweep) -> Section | None:
     """Errors against workers, epochs and virtual time; None where nothing was learnt."""
     if not sweep.runs:
         return None
-    charts, part = [], held_out(sweep.runs)
-    if any(row.get("test_error") is not None for row in sweep.rows):
-        charts.append(
-            _chart("error", f"{part.capitalize()} error", sweep.rows, "test_error", f"{part} error, %", 100.0)
-        )
-    if any(row.get("seconds_to_target") is not None for row in sweep.rows):
-        title = f"Time to a {part} error of {100 * (sweep.target or 0.0):.2f} %"
-        charts.append(_chart("target", title, sweep.rows, "seconds_to_target", "virtual seconds"))
-    charts += [*epoch_charts(sweep.runs), *test_error_charts(sweep.runs), *time_charts(sweep.runs)]
-    return Section("learning", "How it learnt", (), tuple(charts))
+    split = held_out(sweep.runs)
+    specs = charts.error_chart(sweep.rows, split), charts.time_to_target_chart(sweep.rows, split, sweep.target or 0.0)
+    parts = [render_chart(spec) for spec in specs if spec.values]
+    parts += [*epoch_charts(sweep.runs), *test_error_charts(sweep.runs), *time_charts(sweep.runs)]
+    return Section("learning", "How it learnt", (), tuple(parts))
 
 
 def staleness_section(rows: Sequence[Row]) -> Section | None:
     """How late pushes came; None where the workers went in step."""
-    histograms = {counted(row["workers"], "worker"): row["staleness"] for row in rows if "staleness" in row}
-    charts = staleness_charts(histograms)
-    return Section("staleness", "How stale it was", (), tuple(charts)) if charts else None
+    parts = staleness_charts(charts.staleness_histograms(rows))
+    return Section("staleness", "How stale it was", (), tuple(parts)) if parts else None
 
 
 def cluster_section(cluster: Json) -> Section | None:
@@ -249,35 +231,13 @@ def rows_table(sweep: Sweep) -> Table:
     rows = [
         (
             f"{row['workers']}{'*' if row['oversubscribed'] else ''}",
-            *(shown(_scaled(row.get(key), scale)) for _, key, scale in known),
+            *(format_value(_scaled(row.get(key), scale)) for _, key, scale in known),
             *([row["outcome"]] if broken else []),
         )
         for row in sweep.rows
     ]
     heads = ("workers", *(head for head, _, _ in known), *(["outcome"] if broken else []))
     return Table("All numbers of workers", heads, tuple(rows))
-
-
-def against_workers(rows: Sequence[Row], key: str, name: str, scale: float = 1.0) -> Series:
-    """A figure of the rows."""
-    return Series(name, [row["workers"] for row in rows], [_scaled(row.get(key), scale) for row in rows], neutral=True)
-
-
-def workers_axis(rows: Sequence[Row]) -> Axis:
-    """Numbers of workers: logarithmic where they span much."""
-    counts = [row["workers"] for row in rows]
-    return Axis("workers", log=is_wide(rows), ticks=apart(counts) if is_wide(rows) else tuple(counts))
-
-
-def is_wide(rows: Sequence[Row]) -> bool:
-    """Whether the numbers of workers span much."""
-    return bool(rows[-1]["workers"] >= WIDE * rows[0]["workers"])
-
-
-def _chart(name: str, title: str, rows: Sequence[Row], key: str, unit: str, scale: float = 1.0) -> Chart:
-    values = against_workers(rows, key, unit.partition(",")[0], scale)
-    log = key.startswith("seconds") and is_wide(rows) and all(value is None or value > 0 for value in values.y)
-    return lines(name, title, "", [values], workers_axis(rows), Axis(unit, log=log, from_zero=True))
 
 
 def _scaled(value: Any, scale: float) -> float | None:

@@ -1,0 +1,137 @@
+"""The charts of a sweep over numbers of workers, shared by `sweep.png` and the HTML report. Imports no torch.
+
+The functions take rows as `relative` returns them, sorted by number of workers.
+"""
+
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+
+from anabranch.simulation.sweep import Row, base_workers
+from anabranch.utils.charts import Axis, ChartSpec, Series, format_value, thin_log_ticks
+from anabranch.utils.formatting import counted
+
+LOG_RATIO = 8  # of the largest to the smallest number of workers, from which axes are logarithmic
+MAX_UNIT_BINS = 24  # a staleness histogram that would need more bars has bins that double in width
+ACTIVITIES = ("computing", "communicating", "waiting")
+
+
+def epoch_time_chart(rows: Sequence[Row]) -> ChartSpec:
+    """Describe the virtual seconds per epoch."""
+    y = Axis("virtual time", log=_is_wide(rows), from_zero=True, suffix=" s")
+    return _column_chart("epoch-time", "time per epoch", rows, "seconds_per_epoch", y)
+
+
+def speed_up_chart(rows: Sequence[Row]) -> ChartSpec:
+    """Describe the speed-up, with the ideal one as a reference."""
+    x, base = _workers_axis(rows), base_workers(rows)
+    y = Axis("speed-up", log=x.log)
+    series, note = [_column_series(rows, "speed_up", "reached")], ""
+    if base:
+        workers = [row["workers"] for row in rows]
+        ideal = [count / base for count in workers]
+        series.insert(0, Series("ideal", workers, ideal, reference=True))
+        y = replace(y, ticks=thin_log_ticks(ideal) if x.log else ())
+        note = f"Against {counted(base, 'worker')}; the dashed line is the ideal."
+    return ChartSpec(series, x, y, name="speed-up", title="speed-up", note=note)
+
+
+def efficiency_chart(rows: Sequence[Row]) -> ChartSpec:
+    """Describe the speed-up divided by the number of workers."""
+    y = Axis("speed-up / workers, %", from_zero=True)
+    return _column_chart("efficiency", "efficiency", rows, "efficiency", y, scale=100.0)
+
+
+def traffic_chart(rows: Sequence[Row]) -> ChartSpec:
+    """Describe the megabytes that each worker sent."""
+    y = Axis("MB sent by each worker", from_zero=True)
+    return _column_chart("traffic", "traffic", rows, "bytes_per_worker", y, scale=1e-6)
+
+
+def error_chart(rows: Sequence[Row], split: str) -> ChartSpec:
+    """Describe the final error, which was measured on `split`: "test" or "validation"."""
+    y = Axis(f"{split} error, %", from_zero=True)
+    return _column_chart("error", f"{split} error", rows, "test_error", y, scale=100.0)
+
+
+def time_to_target_chart(rows: Sequence[Row], split: str, target: float) -> ChartSpec:
+    """Describe the virtual seconds until the error on `split` reached `target`, a fraction."""
+    y = Axis("virtual seconds", log=_is_wide(rows), from_zero=True)
+    return _column_chart("target", f"time to a {split} error of {100 * target:.2f} %", rows, "seconds_to_target", y)
+
+
+def time_shares_chart(rows: Sequence[Row]) -> ChartSpec:
+    """Describe the shares of time spent computing, communicating and waiting."""
+    workers = [str(row["workers"]) for row in rows]
+    return ChartSpec(
+        [Series(name, workers, [round(100 * (row[name] or 0.0), 1) for row in rows]) for name in ACTIVITIES],
+        Axis("workers"),
+        Axis("share of the time, %", from_zero=True),
+        kind="stacked bars",
+        name="shares",
+        title="what the workers' time went to",
+        note="Of all workers together. Waiting is for others or in a queue, communicating for bytes under way.",
+    )
+
+
+def staleness_histograms(rows: Sequence[Row]) -> dict[str, Mapping[str, int]]:
+    """Collect the staleness histograms of the asynchronous runs, named by their numbers of workers."""
+    return {counted(row["workers"], "worker"): row["staleness"] for row in rows if "staleness" in row}
+
+
+def staleness_chart(histograms: Mapping[str, Mapping[str, int]]) -> ChartSpec | None:
+    """Describe named histograms (number of pushes by staleness) in per cent; None if nothing was pushed."""
+    pushes = {name: Counter({int(age): n for age, n in ages.items()}) for name, ages in histograms.items() if ages}
+    if not pushes:
+        return None
+    bins = staleness_bins(max(max(counts) for counts in pushes.values()))
+    labels = [str(low) if low == high else f"{low}–{high}" for low, high in bins]
+    series, means = [], []
+    for name, counts in pushes.items():
+        binned = [sum(n for age, n in counts.items() if low <= age <= high) for low, high in bins]
+        series.append(Series(name, labels, [round(100 * n / counts.total(), 3) for n in binned]))
+        means.append(f"{name} {format_value(sum(age * n for age, n in counts.items()) / counts.total())}")
+    return ChartSpec(
+        series,
+        Axis("versions late"),
+        Axis("pushes, %", from_zero=True),
+        kind="bars",
+        name="staleness-chart",
+        title="how many versions late pushes came",
+        note=f"Mean: {'; '.join(means)}.",
+    )
+
+
+def staleness_bins(max_staleness: int) -> list[tuple[int, int]]:
+    """Return the inclusive bounds of each bin: one value each or, for many values, 0, 1, 2, 3-4, 5-8 and so on."""
+    if max_staleness < MAX_UNIT_BINS:
+        return [(age, age) for age in range(max_staleness + 1)]
+    bins, low, high = [(0, 0), (1, 1)], 2, 2
+    while low <= max_staleness:
+        bins.append((low, high))
+        low, high = high + 1, 2 * high
+    return bins
+
+
+def _column_chart(name: str, title: str, rows: Sequence[Row], key: str, y: Axis, scale: float = 1.0) -> ChartSpec:
+    series = _column_series(rows, key, y.title.partition(",")[0], scale)
+    if any(value is not None and value <= 0 for value in series.y):
+        y = replace(y, log=False)
+    return ChartSpec([series], _workers_axis(rows), y, name=name, title=title)
+
+
+def _column_series(rows: Sequence[Row], key: str, name: str, scale: float = 1.0) -> Series:
+    values = [None if row.get(key) is None else scale * row[key] for row in rows]
+    oversubscribed = [row["workers"] for row in rows if row["oversubscribed"]]
+    return Series(name, [row["workers"] for row in rows], values, neutral=True, hollow=oversubscribed)
+
+
+def _workers_axis(rows: Sequence[Row]) -> Axis:
+    workers = tuple(row["workers"] for row in rows)
+    return (
+        Axis("workers", log=True, ticks=thin_log_ticks(workers)) if _is_wide(rows) else Axis("workers", ticks=workers)
+    )
+
+
+def _is_wide(rows: Sequence[Row]) -> bool:
+    return bool(rows[-1]["workers"] >= LOG_RATIO * rows[0]["workers"])

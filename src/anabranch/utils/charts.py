@@ -1,0 +1,126 @@
+"""Descriptions of line and bar charts, independent of any plotting library.
+
+`utils/plotting.py` draws a `ChartSpec` with matplotlib. `experiments/report/charts.py` turns it into a plotly figure.
+"""
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Literal
+
+MAX_TICKS = 8
+MIN_TICK_RATIO = 1.3  # between neighbouring ticks of a logarithmic axis
+
+ChartKind = Literal["lines", "bars", "stacked bars"]
+
+
+@dataclass(frozen=True)
+class Axis:
+    """One axis of a chart.
+
+    Attributes:
+        title: the quantity and its unit.
+        log: whether the scale is logarithmic.
+        from_zero: whether a linear scale includes 0.
+        ticks: tick positions; if empty, the renderer chooses them.
+        suffix: text after each value, such as " s".
+    """
+
+    title: str
+    log: bool = False
+    from_zero: bool = False
+    ticks: tuple[float, ...] = ()
+    suffix: str = ""
+
+
+@dataclass(frozen=True)
+class Series:
+    """One line, or the bars of one colour.
+
+    Attributes:
+        name: label in the legend.
+        x: positions, or category names.
+        y: values; None leaves a gap.
+        spread: half the length of each value's error bar.
+        reference: whether this is a baseline, such as a paper's curve. Baselines are grey and dashed.
+        markers: whether the points of a line are marked.
+        neutral: whether this is a plain quantity rather than a run, task or strategy. It then has no colour of its
+            own in a report, and no legend when it is alone.
+        hollow: positions whose markers are hollow in image files. Reports flag these in a table.
+    """
+
+    name: str
+    x: Sequence[float | str]
+    y: Sequence[float | None]
+    spread: Sequence[float] = ()
+    reference: bool = False
+    markers: bool = True
+    neutral: bool = False
+    hollow: Sequence[float] = ()
+
+
+@dataclass(frozen=True)
+class ChartSpec:
+    """A pair of axes and the series drawn on them.
+
+    Attributes:
+        series: in the order of the legend. The series of a bar chart share their categories.
+        x: the axis of positions or categories.
+        y: the axis of values.
+        kind: how the series are drawn.
+        name: identifier that is unique within a report; letters, digits and hyphens.
+        title: text above the chart.
+        note: a sentence or two of explanation, shown in reports only.
+    """
+
+    series: Sequence[Series]
+    x: Axis
+    y: Axis
+    kind: ChartKind = "lines"
+    name: str = ""
+    title: str = ""
+    note: str = ""
+
+    @property
+    def positions(self) -> list[float]:
+        """The distinct x positions of a line chart, in ascending order."""
+        return sorted({x for series in self.series for x in series.x if not isinstance(x, str)})
+
+    @property
+    def values(self) -> list[float]:
+        """The known y values of all series."""
+        return [y for series in self.series for y in series.y if y is not None]
+
+
+def thin_log_ticks(positions: Sequence[float]) -> tuple[float, ...]:
+    """Select the ascending `positions` whose labels fit on a logarithmic axis. The largest is always kept."""
+    positive = [position for position in positions if position > 0]
+    if not positive:
+        return ()
+    min_ratio = max(MIN_TICK_RATIO, (positive[-1] / positive[0]) ** (1 / MAX_TICKS))
+    ticks = [positive[-1]]
+    for position in reversed(positive):
+        if ticks[-1] / position >= min_ratio:
+            ticks.append(position)
+    return tuple(reversed(ticks))
+
+
+def data_ticks(chart: ChartSpec) -> tuple[float, ...]:
+    """Choose x ticks at the positions of the data; none if a linear axis has no room for them all."""
+    positions = chart.positions
+    if chart.x.log:
+        return thin_log_ticks(positions)
+    return tuple(positions) if len(positions) <= MAX_TICKS else ()
+
+
+def format_value(value: float | str | None) -> str:
+    """Format a value for a label or a table: four significant digits, without trailing zeros."""
+    if value is None:
+        return "–"
+    if isinstance(value, str):
+        return value
+    if not math.isfinite(value):
+        return "infinite"
+    if value == int(value) and abs(value) < 1e15:
+        return f"{int(value):,}"
+    return f"{value:,.4g}" if abs(value) < 1000 else f"{value:,.0f}"
