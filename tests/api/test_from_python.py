@@ -238,8 +238,8 @@ def test_buffers_of_any_kind_come_back(strategy: str, data: str) -> None:
 def test_a_strategy_of_ours_is_the_same_by_its_class(name: str, data: str) -> None:
     """Its momentum, too, is 0 unless given."""
     options: dict[str, Any] = {"workers": 2, "epochs": 1, "learning_rate": 0.02, "progress": False}
-    make: Any = CATALOGUE[name].make
-    by_name, by_class = (anabranch.fit("mlp", data, strategy=way, **options) for way in (name, make))
+    kind: Any = CATALOGUE[name].kind
+    by_name, by_class = (anabranch.fit("mlp", data, strategy=way, **options) for way in (name, kind))
     assert by_name.summary["weights_sha256"] == by_class.summary["weights_sha256"]
 
 

@@ -71,9 +71,10 @@ def test_overlapping_fits_keep_their_own_settings() -> None:
     assert run_in_threads(calls) == expected
 
 
-def test_strategy_object_is_invisible_to_other_threads() -> None:
+def test_strategy_object_cannot_be_looked_up_by_name() -> None:
     def look_up(_: anabranch.Epoch) -> None:
-        assert find("python:Averaging")
+        with pytest.raises(UsageError):
+            find("python:Averaging")
         with ThreadPoolExecutor(1) as pool, pytest.raises(UsageError):
             pool.submit(find, "python:Averaging").result()
 

@@ -17,10 +17,10 @@ from anabranch.comm.base import Communicator
 from anabranch.errors import UsageError
 from anabranch.optim import Rule
 from anabranch.strategies import BMUF, CATALOGUE, Task, strategy
-from anabranch.strategies.catalogue import Options, entry_of
+from anabranch.strategies.catalogue import Options, inspect_strategy, make_strategy
 from anabranch.strategies.declaration import declaration_of, declared
 from anabranch.training.config.parallel import strategy_fields
-from anabranch.training.config.schema import Config, ParallelOptions
+from anabranch.training.config.schema import GROUPS, Config, ParallelOptions
 from anabranch.types import Step
 from anabranch.utils.fields import option, options_of
 
@@ -104,7 +104,7 @@ def test_every_strategy_refuses_numbers_out_of_its_ranges(name: str) -> None:
 
 def test_no_strategy_takes_the_flag_of_another_option() -> None:
     declared = {flag for entry in CATALOGUE.values() for flag in entry.takes} - {"hosting"}
-    groups = [type(getattr(Config(), group.name)) for group in fields(Config)]
+    groups = [type(getattr(Config(), group)) for group in GROUPS]
     others = {f.name for group in groups if group is not ParallelOptions for f in fields(group)}
     assert not declared & (others | {"strategy", "workers", "server", "shards", "reassign", "world", "threads"})
     assert declared <= {f.name for f in fields(ParallelOptions)}
@@ -141,14 +141,14 @@ def test_a_class_derived_from_ours_takes_the_same_flags() -> None:
         """Given by its path, as `--strategy module:Calm`."""
 
     rule = Rule("sgd", 0.1)
-    made = entry_of(Calm, "Calm")
+    made = inspect_strategy(Calm)
     assert made.takes["outer_momentum"] == "block_momentum"
-    assert made.make(rule, block_momentum=0.25) == Calm(rule, block_momentum=0.25)
+    assert make_strategy("Calm", rule, Options(outer_momentum=0.25), Calm) == Calm(rule, block_momentum=0.25)
 
 
 @pytest.mark.parametrize("name", CATALOGUE)
 def test_a_class_of_ours_is_hosted_as_by_its_name(name: str) -> None:
     ours = CATALOGUE[name]
     assert ours.kind is not None
-    made = entry_of(ours.kind, "given")
-    assert replace(made, make=ours.make, counted=ours.counted, name=name, summary=ours.summary, kind=ours.kind) == ours
+    made = inspect_strategy(ours.kind)
+    assert replace(made, counted=ours.counted, name=name, summary=ours.summary, kind=ours.kind) == ours

@@ -9,7 +9,7 @@ from anabranch.comm.base import Communicator
 from anabranch.errors import UsageError
 from anabranch.optim import Rule
 from anabranch.strategies import CATALOGUE, Allreduce, Averaging, Strategy, strategy
-from anabranch.strategies.catalogue import Options, find, lent, registered
+from anabranch.strategies.catalogue import Options, check_is_strategy, find, make_strategy
 from anabranch.strategies.task import Task
 from anabranch.testing import check_strategy
 from anabranch.types import Step
@@ -85,19 +85,16 @@ def test_a_module_that_is_not_there() -> None:
         find("rumour")
 
 
-def test_an_object_is_registered_for_a_while() -> None:
+def test_an_object_is_passed_without_being_registered() -> None:
     given: Strategy = Averaging(Rule("adam", 0.01), every=7)
-    with registered("python:Averaging", lent(given)):
-        assert strategy("python:Averaging", Rule(), Options()) is given
-        with registered("python:Averaging", lent(Allreduce())):
-            assert strategy("python:Averaging", Rule(), Options()) == Allreduce()
-        assert strategy("python:Averaging", Rule(), Options()) is given
+    assert make_strategy("python:Averaging", Rule(), Options(), given) is given
+    assert make_strategy("python:Averaging", Rule(), Options(), Allreduce()) == Allreduce()
     assert "python:Averaging" not in CATALOGUE
 
 
-def test_what_is_no_strategy_is_not_lent() -> None:
+def test_an_object_without_run_is_rejected() -> None:
     with pytest.raises(UsageError, match="int gives a int without run"):
-        lent(3)  # type: ignore[arg-type]
+        check_is_strategy(3, "int")
 
 
 class Undeclared:

@@ -11,7 +11,7 @@ from anabranch.api.inputs import FitInputs, as_cluster, as_config
 from anabranch.api.interruption import InterruptedFlag
 from anabranch.api.result import Epoch, Fit, History
 from anabranch.api.session import fitted
-from anabranch.api.strategy import StrategyLike, named_strategy
+from anabranch.api.strategy import StrategyLike, describe_strategy
 from anabranch.data import Scale, Source
 from anabranch.data.formats.content import Header
 from anabranch.data.labels import Problem
@@ -28,8 +28,6 @@ from anabranch.training.config.model import PROGRAM
 from anabranch.training.config.schema import GROUP_OF, Arithmetic, BiasStart, Device, Kept, Steps, World
 from anabranch.utils.formatting import cell
 from anabranch.utils.torch_modes import default_modes
-
-_OF_RULES = ("optimizer", "learning_rate", "momentum", "schedule", "warm_up", "clip_norm", "decay", "weight_decay")
 
 
 def fit(
@@ -218,22 +216,41 @@ def fit(
         RankFailed: another rank has raised an exception that is none of these.
         Interrupted: a signal came, and a checkpoint was written to `out`.
     """
-    options = {name: value for name, value in locals().items() if name in GROUP_OF}  # which are those of `train`
+    options = {name: value for name, value in locals().items() if name in GROUP_OF}  # those that `train` has too
     InterruptedFlag.insist()
-    options["batch_size"] = batch_size_of(data) if batch_size is None else batch_size
-    options["out"] = None if out is None else str(out)
-    options["scale"] = None if scale == "auto" else scale
-    if ignore is not None and not isinstance(ignore, str):
-        options["ignore"] = ",".join(cell(str(name)) for name in ignore)
-    if isinstance(class_weight, Mapping):
-        options["class_weight"] = ",".join(cell(f"{name}={weight}") for name, weight in class_weight.items())
-    weights = None if isinstance(sample_weight, str) else sample_weight
-    if weights is not None:
-        options["sample_weight"] = f"{PROGRAM}weights"
     given = FitInputs(
-        model, data, test, loss, cache, steps_per_epoch, metrics=metrics or {}, partitioned=partitioned, weights=weights
+        model,
+        data,
+        test,
+        loss,
+        cache,
+        steps_per_epoch,
+        metrics=metrics or {},
+        partitioned=partitioned,
+        weights=None if isinstance(sample_weight, str) else sample_weight,
+        strategy=None if isinstance(strategy, str) else strategy,
+        class_weight=class_weight if isinstance(class_weight, Mapping) else None,
     )
-    rule = {name: options[name] for name in _OF_RULES}
-    with speaking_python(), default_modes(device), named_strategy(strategy, rule) as chosen:
-        config = as_config(given, options | chosen)
+    options = _storable_options(options, given)
+    with speaking_python(), default_modes(device):
+        config = as_config(given, options | describe_strategy(strategy, options))
         return fitted(config, given, as_cluster(cluster), History(on_epoch), resume=resume, progress=progress)
+
+
+def _storable_options(arguments: dict[str, Any], given: FitInputs) -> dict[str, Any]:
+    """Convert the arguments of `fit` to the values that `config.toml` stores. None leaves an option at its default."""
+    options = dict(arguments)
+    if options["batch_size"] is None:
+        options["batch_size"] = batch_size_of(given.data)
+    if options["out"] is not None:
+        options["out"] = str(options["out"])
+    if options["scale"] == "auto":
+        options["scale"] = None
+    if not isinstance(options["ignore"], str | None):
+        options["ignore"] = ",".join(cell(str(name)) for name in options["ignore"])
+    # These two are only for the record: training reads the weights from `given`.
+    if given.class_weight is not None:
+        options["class_weight"] = ",".join(cell(f"{name}={weight}") for name, weight in given.class_weight.items())
+    if given.weights is not None:
+        options["sample_weight"] = f"{PROGRAM}weights"
+    return options

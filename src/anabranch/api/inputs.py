@@ -33,7 +33,8 @@ from anabranch.objectives.evaluation.measures import Metric
 from anabranch.objectives.numerics import FLOAT32, Numerics
 from anabranch.optim import DEFAULT_RULE
 from anabranch.simulation.cluster import Cluster, load_cluster
-from anabranch.strategies import strategy
+from anabranch.strategies import Strategy
+from anabranch.strategies.catalogue import UserStrategy, inspect_strategy
 from anabranch.training.config.model import PROGRAM, ModelDescription
 from anabranch.training.config.phase import PhaseOptions
 from anabranch.training.config.schema import Config, grouped
@@ -44,6 +45,7 @@ from anabranch.training.folder import RunFolder
 from anabranch.training.input_types import InputTrace, id_finder
 from anabranch.training.model_checks import as_taken, for_trials, try_out
 from anabranch.training.partitions import as_partition, check_partitioned, check_uncarried, pooled
+from anabranch.training.plans import strategy_factory
 from anabranch.training.progress import Display
 from anabranch.training.resolve import TAKING_ANY_SIZE, resolve
 from anabranch.training.run import ResolvedRun, UserObjects
@@ -99,6 +101,8 @@ class FitInputs:
         partitioned: whether each rank brings its own part of the data.
         weights: of the examples, where they are no column.
         noted: the data note of the run that is resumed.
+        strategy: the strategy, unless it was given by name.
+        class_weight: the weight of each class, unless it was given as text.
     """
 
     model: nn.Module | str
@@ -112,6 +116,8 @@ class FitInputs:
     partitioned: bool = False
     weights: object = None
     noted: Note | None = None
+    strategy: UserStrategy | None = None
+    class_weight: Mapping[Any, float] | None = None
 
     def __post_init__(self) -> None:
         if self.loss is not None and isinstance(self.model, str | DBN):
@@ -252,6 +258,8 @@ def as_config(given: FitInputs, options: dict[str, Any]) -> Config:
     """
     said = grouped({name: value for name, value in (options | given.options()).items() if value is not None})
     config = updated(with_usual(Config(), given.name, options["target"]), said, "fit")
+    if given.strategy is not None:
+        config = dataclasses.replace(config, user_strategy=inspect_strategy(given.strategy))
     config = with_scale(config) if given.name else config
     PhaseOptions.of(config.training).check_momenta()
     if config.data.validation_fraction and not config.watched_fraction:
@@ -259,7 +267,14 @@ def as_config(given: FitInputs, options: dict[str, Any]) -> Config:
             f"{flag('validation_fraction')} is of what {flag('patience')} and {flag('keep')} best look at: give one of "
             "them, or the examples to measure errors on as test."
         )
+    if given.strategy is not None:
+        _trial_strategy(config, given)  # rejects its options before any data are loaded
     return config
+
+
+def _trial_strategy(config: Config, given: FitInputs) -> Strategy:
+    """Create the strategy with the default update rule, because the run's own rule depends on the data."""
+    return strategy_factory(config, config.parallel.strategy, DEFAULT_RULE, given.strategy)()
 
 
 def loaded(
@@ -268,8 +283,7 @@ def loaded(
     """As `FitInputs.load`, with a validation part where one is needed; `display` says what was read."""
     if comm:
         check_uncarried(config.layout.ranks, comm)
-        name = config.parallel.strategy
-        check_partitioned(strategy(name, DEFAULT_RULE, config.strategy_options(name)), config.layout.span)
+        check_partitioned(_trial_strategy(config, given), config.layout.span)
     with preserving(given.loss) if isinstance(given.loss, nn.Module) else nullcontext():  # loading tries the loss
         dataset, parts = given.load(config, comm)
     tell_data(dataset, display)
@@ -285,7 +299,7 @@ def resolved(
     Raises:
         UsageError, DataError: the data, the options or what was given beside them are wrong, or do not fit together.
     """
-    parts = dataclasses.replace(parts, metrics=given.metrics)
+    parts = dataclasses.replace(parts, metrics=given.metrics, strategy=given.strategy, class_weight=given.class_weight)
     run = resolve(config, dataset, own_cores, display, parts)
     if given.module is None or (count := _modules(run.config)) == 1:
         return run

@@ -1,88 +1,70 @@
-"""A strategy as a program gives it, a name, an object or a class, and the options that say the same."""
+"""The options by which `config.toml` records a strategy that was given to `fit` as a name, an object or a class."""
 
 import dataclasses
 import re
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Mapping
 from typing import Any
 
 from anabranch.errors import UsageError
 from anabranch.optim import Rule
-from anabranch.strategies import Strategy
-from anabranch.strategies.catalogue import entry_of, lent, registered
+from anabranch.strategies.catalogue import UserStrategy, check_is_strategy
+from anabranch.strategies.declaration import capabilities_of
 from anabranch.training.config.model import PROGRAM
 
-StrategyLike = str | Strategy | type[Strategy]
-"""A name; an object, with its own update rule; or a class, which gets the rule that `fit` is told of."""
+StrategyLike = str | UserStrategy
+"""A name, an object with its own update rule, or a class that receives the rule which the options of `fit` describe."""
+
+_RULE_OPTIONS = ("optimizer", "learning_rate", "momentum", "schedule", "warm_up", "clip_norm", "decay", "weight_decay")
 
 
-@contextmanager
-def named_strategy(strategy: StrategyLike, rule: dict[str, Any]) -> Iterator[dict[str, Any]]:
-    """The options of `strategy`, which is found by them for a while, and of the update rule of an object.
+def describe_strategy(strategy: StrategyLike, options: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the options that record `strategy`, including the update rule and the hosting of an object.
 
-    Args:
-        strategy: as `fit` has it.
-        rule: what was said of the update rule.
-
-    Raises:
-        UsageError: it is no strategy, or an object with a rule of its own, beside which another was given.
+    An object is rejected if the other `options` of `fit` describe an update rule too.
     """
     if isinstance(strategy, str):
-        yield {"strategy": strategy}
-        return
+        return {"strategy": strategy}
     if isinstance(strategy, type):
-        with registered(name := f"{PROGRAM}{strategy.__name__}", entry_of(strategy, strategy.__name__)):
-            yield {"strategy": name}
-        return
-    given = [option for option, value in rule.items() if value is not None]
-    if given:
+        return {"strategy": f"{PROGRAM}{strategy.__name__}"}
+    if ignored := [name for name in _RULE_OPTIONS if options[name] is not None]:
         raise UsageError(
-            f"{' and '.join(given)} would be overlooked, for a strategy that is an object has its own rule: "
+            f"{' and '.join(ignored)} would be overlooked, for a strategy that is an object has its own rule: "
             f"{type(strategy).__name__}(Rule('sgd', learning_rate=0.1)), or give the class."
         )
-    with registered(name := f"{PROGRAM}{_described(strategy)}", entry := lent(strategy)):
-        hosting: Any = getattr(strategy, "hosting", None)
-        where = {"server": str(hosting), "copies": getattr(hosting, "copies", 1)} if entry.hosted else {}
-        yield {"strategy": name} | where | _options_of(getattr(strategy, "rule", None))
+    check_is_strategy(strategy, type(strategy).__name__)
+    rule, capabilities = getattr(strategy, "rule", None), capabilities_of(strategy)
+    recorded: dict[str, Any] = {"strategy": f"{PROGRAM}{_format_strategy(strategy, rule)}"}
+    if capabilities.hosted and (hosting := capabilities.hosting):
+        recorded |= {"server": str(hosting), "copies": hosting.copies}
+    return recorded | _rule_options(rule) if isinstance(rule, Rule) else recorded
 
 
-def _described(strategy: object) -> str:
-    """Its class, with those of its fields that are not as usual; its rule has options of its own."""
+def _format_strategy(strategy: object, rule: object) -> str:
+    """Return the class name with the non-default fields, and the settings of the rule that no option records."""
     name = type(strategy).__name__
     if not dataclasses.is_dataclass(strategy):
         return name
-    fields = [(f.name, _text(getattr(strategy, f.name)), _usual(f)) for f in dataclasses.fields(strategy)]
-    told = [f"{field}={text}" for field, text, usual in fields if field != "rule" and text != usual]
-    told += _unsaid(getattr(strategy, "rule", None))
-    return f"{name}({', '.join(told)})" if told else name
+    fields = [(f.name, _stable_repr(getattr(strategy, f.name)), _default_repr(f)) for f in dataclasses.fields(strategy)]
+    settings = [f"{field}={text}" for field, text, default in fields if field != "rule" and text != default]
+    if isinstance(rule, Rule) and rule.schedule != "constant":
+        settings.append(f"rule.epochs={rule.epochs}")
+    if isinstance(rule, Rule) and rule.nesterov:
+        settings.append("rule.nesterov=True")
+    return f"{name}({', '.join(settings)})" if settings else name
 
 
-def _unsaid(rule: object) -> list[str]:
-    """What no option can say of an update rule."""
-    if not isinstance(rule, Rule):
-        return []
-    length = [f"rule.epochs={rule.epochs}"] if rule.schedule != "constant" else []
-    return [*length, *(["rule.nesterov=True"] if rule.nesterov else [])]
+def _default_repr(field: dataclasses.Field[Any]) -> str:
+    return _stable_repr(field.default if field.default_factory is dataclasses.MISSING else field.default_factory())
 
 
-def _usual(field: dataclasses.Field[Any]) -> str:
-    made = field.default if field.default_factory is dataclasses.MISSING else field.default_factory()
-    return _text(made)
-
-
-def _text(value: object) -> str:
-    """The same in every process: without addresses in its memory."""
+def _stable_repr(value: object) -> str:
+    """Return `repr(value)` without memory addresses, so that it is the same in every process."""
     return re.sub(r" at 0x[0-9a-f]+", "", repr(value))
 
 
-def _options_of(rule: object) -> dict[str, Any]:
-    """What options would say of the update rule of a strategy that is an object, for the record of the run."""
-    if not isinstance(rule, Rule):
-        return {}
-    said: dict[str, Any] = {"optimizer": rule.name, "learning_rate": rule.learning_rate, "schedule": rule.schedule}
-    said |= {"warm_up": rule.warm_up, "clip_norm": rule.clip_norm, "decay": rule.decay}
-    said |= {"weight_decay": rule.weight_decay}
-    if rule.name != "sgd":
-        return said
-    early = {"early_momentum": rule.early_momentum, "early_epochs": rule.early_epochs}
-    return said | {"momentum": rule.momentum} | early
+def _rule_options(rule: Rule) -> dict[str, Any]:
+    """Return the options that describe `rule`."""
+    names = ["learning_rate", "schedule", "warm_up", "clip_norm", "decay", "weight_decay"]
+    if rule.name == "sgd":
+        names += ["momentum", "early_momentum", "early_epochs"]
+    return {"optimizer": rule.name} | {name: getattr(rule, name) for name in names}

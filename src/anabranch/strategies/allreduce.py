@@ -29,7 +29,7 @@ from anabranch.types import Batch, Step
 from anabranch.utils.fields import option
 
 
-@declared("allreduce", "average the gradients at every step", steps="together")
+@declared("allreduce", "average the gradients at every step", steps="together", self_contained=True)
 @dataclass(frozen=True)
 class Allreduce:
     """Average the gradients at every step."""

@@ -41,7 +41,7 @@ from anabranch.types import Batch, Step
 from anabranch.utils.fields import check_ranges, option
 
 
-@declared("averaging", "replicas learn alone, then their updates are averaged")
+@declared("averaging", "replicas learn alone, then their updates are averaged", self_contained=True)
 @dataclass(frozen=True)
 class Averaging:
     """Average the weight updates every so many batches."""

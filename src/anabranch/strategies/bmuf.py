@@ -33,7 +33,7 @@ from anabranch.types import Step
 from anabranch.utils.fields import check_ranges, option
 
 
-@declared("bmuf", "averaging, and a momentum of the averaged updates", steps="in rounds")
+@declared("bmuf", "averaging, and a momentum of the averaged updates", steps="in rounds", self_contained=True)
 @dataclass(frozen=True)
 class BMUF:
     """Averaging with block momentum."""

@@ -1,20 +1,20 @@
-"""The catalogue: every strategy by its name on the command line; and those of a user's own, by their Python path."""
+"""Looking up and creating strategies: built-in ones by name, and a user's by Python path, class or object."""
 
 import inspect
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
-from contextvars import ContextVar
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from pkgutil import resolve_name
-from types import MappingProxyType
 from typing import Any
 
 from anabranch.errors import UsageError, flag, unknown_name
-from anabranch.optim import DEFAULT_RULE, Rule
+from anabranch.optim import Rule
 from anabranch.strategies.base import Strategy
-from anabranch.strategies.declaration import Entry, declaration_of, declared_names, is_served
+from anabranch.strategies.declaration import Capabilities, capabilities_of, declaration_of, declared_flags, hosting_of
 from anabranch.strategies.parameter_server.hosting import Hosting
 from anabranch.utils.imports import Named, imported, is_path, raised
+
+UserStrategy = Strategy | type[Strategy]
+"""A strategy object or class that a program passes in place of a name."""
 
 _CLASSES = (
     "allreduce:Allreduce",
@@ -40,147 +40,134 @@ _CLASSES = (
     "signsgd:SignSGD",
     "demo:DeMo",
 )
-"""Module and class of every strategy, by name and not by import, so that each is one line. `--help` and `config.toml`
-have their options in this order: add a new one at the end."""
+"""Module and class of every built-in strategy. `--help` and `config.toml` list their options in this order, so add a
+new one at the end."""
 
 
 class Options(dict[str, Any]):
-    """What is said to a strategy beside its update rule: values by the names of their flags; None says nothing."""
+    """A strategy's options other than its update rule, by flag. Values of None are dropped."""
 
     def __init__(self, every: int | None = None, **others: Any) -> None:
         super().__init__({flag: value for flag, value in {"every": every, **others}.items() if value is not None})
 
 
-def _declared(path: str) -> Entry:
-    entry = declaration_of(resolve_name(f"anabranch.strategies.{path}"))
-    if entry is None:
+def _load_declaration(path: str) -> Capabilities:
+    capabilities = declaration_of(resolve_name(f"anabranch.strategies.{path}"))
+    if capabilities is None:
         raise TypeError(f"{path} has no `declared` above its class")
-    return entry
+    return capabilities
 
 
-CATALOGUE: dict[str, Entry] = {entry.name: entry for entry in map(_declared, _CLASSES)}
+CATALOGUE: dict[str, Capabilities] = {entry.name: entry for entry in map(_load_declaration, _CLASSES)}
 
-SELF_CONTAINED = (
-    *("allreduce", "averaging", "post-local", "bmuf", "diloco", "easgd-sync"),
-    *("streaming-diloco", "slowmo", "gossip", "signsgd", "demo"),
-)
-"""Strategies whose workers go in step, and need nothing but their own minibatches, one after another."""
-
-_REGISTERED: ContextVar[Mapping[str, Entry]] = ContextVar("registered", default=MappingProxyType({}))
+SELF_CONTAINED = tuple(name for name, entry in CATALOGUE.items() if entry.self_contained)
 
 _NAMED = Named("strategy", "class", "use a strategy of `anabranch train --help`, or a module in this folder.")
 
 
-def find(name: str) -> Entry:
-    """The entry called `name`, or of the class at that Python path.
-
-    Raises:
-        UsageError: there is none.
-    """
-    if entry := _REGISTERED.get().get(name) or CATALOGUE.get(name):
-        return entry
+def find(name: str) -> Capabilities:
+    """Return the capabilities of the built-in strategy `name`, or of the class at that Python path."""
+    if name in CATALOGUE:
+        return CATALOGUE[name]
     if is_path(name):
-        return entry_of(imported(name, _NAMED), name)
+        return _inspect_factory(imported(name, _NAMED), name)
     raise unknown_name("strategy", name, CATALOGUE)
 
 
-def entry_of(make: Callable[..., Strategy], name: str) -> Entry:
-    """The entry of a strategy of a user's own, which `name` says where to find.
+def inspect_strategy(given: UserStrategy) -> Capabilities:
+    """Return the capabilities of a strategy class or object."""
+    return _inspect_factory(given, given.__name__) if isinstance(given, type) else capabilities_of(given)
 
-    It gets the update rule if it has a field `rule`, those options that it declares, and those whose names are fields
-    of its own; its other fields keep their defaults.
 
-    Raises:
-        UsageError: nothing tells how it is made.
+def _inspect_factory(factory: Callable[..., Strategy], name: str) -> Capabilities:
+    """Return the capabilities of a user's class, or of a function that returns a strategy.
+
+    It receives the update rule if it has a parameter `rule`, the options that it declares, and the options of built-in
+    strategies that its parameters are named after. Its other parameters keep their defaults.
     """
     try:
-        own = set(inspect.signature(make).parameters)
+        parameters = set(inspect.signature(factory).parameters)
     except (TypeError, ValueError) as error:
         raise UsageError(f"{name} is no strategy: that is a class with run(task, comm).") from error
-    known = {flag for entry in CATALOGUE.values() for flag in entry.takes}
-    declared = {flag: field for flag, field in declared_names(make).items() if field in own}
-    takes = declared | {name: name for name in sorted(known & own)}
-
-    def made(rule: Rule, **options: Any) -> Strategy:
-        try:
-            found = make(**options, **({"rule": rule} if "rule" in own else {}))
-        except UsageError:
-            raise
-        except Exception as error:  # a user's code may raise anything
-            raise raised(f"{name}()", error) from error
-        return check_strategy_kind(found, name)
-
-    ours = declaration_of(make) or Entry(made, takes)  # which may be given by its class
-    ours = replace(ours, make=made, takes=takes, name="", summary="", kind=None, counted=False)
-    return replace(ours, hosted="hosting" in own, served=is_served(make), ruled="rule" in own)
+    known_flags = {flag for entry in CATALOGUE.values() for flag in entry.takes}
+    takes = {flag: field for flag, field in declared_flags(factory).items() if field in parameters}
+    takes |= {flag: flag for flag in sorted(known_flags & parameters)}
+    return replace(
+        declaration_of(factory) or Capabilities(takes),  # a built-in class may be passed too
+        takes=takes,
+        hosting=hosting_of(factory),
+        ruled="rule" in parameters,
+        counted=False,
+        name="",
+        summary="",
+        kind=None,
+    )
 
 
-def check_strategy_kind(found: Any, name: str) -> Strategy:
-    """Refuse what has no `run`.
-
-    Raises:
-        UsageError: naming its type.
-    """
-    if not callable(getattr(found, "run", None)):
-        raise UsageError(f"{name} gives a {type(found).__name__} without run(task, comm): a strategy has that.")
-    strategy: Strategy = found
-    return strategy
-
-
-def lent(given: Strategy) -> Entry:
-    """The entry of an object: this very strategy, whatever the options of a run say beside it."""
-    check_strategy_kind(given, type(given).__name__)
-    hosting = getattr(given, "hosting", None)
-    takes = {"hosting": "hosting"} if isinstance(hosting, Hosting) and hosting.kind != "shared" else {}
-    parts = getattr(given, "parts", None) if (ours := declaration_of(type(given))) and ours.parts else None
-    return Entry(lambda _rule, **_: given, takes, hosted=bool(takes), counted=False, parts=parts)
-
-
-@contextmanager
-def registered(name: str, entry: Entry) -> Iterator[None]:
-    """Make `find` return `entry` for `name` in this thread and in the simulated ranks that it starts."""
-    token = _REGISTERED.set({**_REGISTERED.get(), name: entry})
-    try:
-        yield
-    finally:
-        _REGISTERED.reset(token)
+def check_is_strategy(candidate: object, name: str) -> None:
+    """Reject an object without a `run` method. `name` says where it came from."""
+    if not callable(getattr(candidate, "run", None)):
+        raise UsageError(f"{name} gives a {type(candidate).__name__} without run(task, comm): a strategy has that.")
 
 
 def name_of(strategy: Strategy) -> str | None:
-    """What the catalogue calls strategies of this class; None of one that is not in it."""
-    made = {name: entry.make(DEFAULT_RULE) for name, entry in CATALOGUE.items()}
-    return next((name for name, one in made.items() if type(one) is type(strategy)), None)
+    """Return the name of a built-in strategy, or None for an object of any other class."""
+    return next((name for name, entry in CATALOGUE.items() if entry.kind is type(strategy)), None)
 
 
 def is_self_contained(strategy: Strategy) -> bool:
-    """Whether it is like those of `SELF_CONTAINED`, as a user's own without a parameter server is taken to be."""
-    ours = next(filter(None, map(declaration_of, type(strategy).__mro__)), None)
-    known = ours.name in SELF_CONTAINED if ours else not hasattr(strategy, "hosting")
-    return known and not getattr(strategy, "balance", False)
+    """Return whether the workers of `strategy` are synchronous and need only their own batches."""
+    return capabilities_of(strategy).self_contained
 
 
 def strategy(name: str, rule: Rule, options: Mapping[str, Any]) -> Strategy:
-    """The strategy called `name`, with its update rule and options.
+    """Create the strategy called `name`.
 
     Args:
-        name: in the catalogue, or a Python path.
-        rule: its update rule, if it has one.
-        options: values by the names of their flags, as `Options` has them.
+        name: The name of a built-in strategy, or a Python path `module:Class`.
+        rule: Its update rule, if it takes one.
+        options: Its other options, by flag.
 
     Raises:
-        UsageError: no such name, an option that the strategy does not have, or one out of its range.
+        UsageError: The name is unknown, the strategy does not have an option, or a value is out of range.
     """
-    entry = find(name)
+    return make_strategy(name, rule, options)
+
+
+def make_strategy(name: str, rule: Rule, options: Mapping[str, Any], given: UserStrategy | None = None) -> Strategy:
+    """Create the strategy called `name`, or the `given` one, for which `name` only appears in error messages.
+
+    A given object is returned as it is, with its own rule and options.
+    """
+    capabilities = find(name) if given is None else inspect_strategy(given)
     for option, value in options.items():
-        if option not in entry.takes:
-            raise _foreign(option, value, name)
-    return entry.make(rule, **{entry.takes[option]: value for option, value in options.items()})
+        if option not in capabilities.takes:
+            raise _unsupported_option(option, value, name)
+    arguments = {capabilities.takes[option]: value for option, value in options.items()}
+    if capabilities.kind is not None:
+        return capabilities.make(rule, **arguments)
+    if capabilities.ruled:
+        arguments["rule"] = rule
+    if given is None:
+        return _call_factory(imported(name, _NAMED), name, arguments)
+    return _call_factory(given, given.__name__, arguments) if isinstance(given, type) else given
 
 
-def _foreign(option: str, value: Any, name: str) -> UsageError:
-    those = ", ".join(each for each, entry in sorted(CATALOGUE.items()) if option in entry.takes)
+def _call_factory(factory: Callable[..., Strategy], name: str, arguments: Mapping[str, Any]) -> Strategy:
+    try:
+        created = factory(**arguments)
+    except UsageError:
+        raise
+    except Exception as error:  # a user's code may raise anything
+        raise raised(f"{name}()", error) from error
+    check_is_strategy(created, name)
+    return created
+
+
+def _unsupported_option(option: str, value: Any, name: str) -> UsageError:
+    supporting = ", ".join(each for each, entry in sorted(CATALOGUE.items()) if option in entry.takes)
     if isinstance(value, Hosting):
-        said = f"{flag('server')} {value}"
+        setting = f"{flag('server')} {value}"
     else:
-        said = flag(option) if isinstance(value, bool) else f"{flag(option)} {value}"
-    return UsageError(f"{said} does not go with {flag('strategy')} {name}: it goes with {those}.")
+        setting = flag(option) if isinstance(value, bool) else f"{flag(option)} {value}"
+    return UsageError(f"{setting} does not go with {flag('strategy')} {name}: it goes with {supporting}.")

@@ -1,4 +1,8 @@
-"""What a strategy says of itself above its class; with its fields that is all that the other parts know of it."""
+"""The capabilities of a strategy: everything that code outside a strategy knows about it.
+
+A built-in strategy states them with `@declared`. Those of a user's class or object are read from its attributes, here
+and nowhere else.
+"""
 
 import inspect
 from collections.abc import Callable
@@ -7,66 +11,94 @@ from typing import Any, Literal, TypeVar
 
 from anabranch.optim import Rule
 from anabranch.strategies.base import Strategy
+from anabranch.strategies.parameter_server.hosting import Hosting
 from anabranch.utils.fields import Option, options_of
 
 SIGNED_RULE = Rule(learning_rate=0.001)
 S = TypeVar("S", bound=Strategy)
 Steps = Literal["together", "alone", "on springs", "in rounds", "late", "otherwise"]
-"""How workers make steps, which tells how long these may be.
+"""How workers take their steps, which determines the default learning rate.
 
-together: all make each one. alone: each its own, until they meet. on springs: likewise, and nearly alone where they
-are many. in rounds: alone, and what they have learnt gains a momentum when they meet. late: each its own, from weights
-that others have changed meanwhile. otherwise: in no such way.
+together: all workers take every step jointly. alone: each takes local steps between synchronizations. on springs: local
+steps with an elastic pull, which is weak for many workers. in rounds: local steps, and an outer momentum at each
+synchronization. late: each step starts from stale weights. otherwise: none of these.
 """
 
 
 @dataclass(frozen=True)
-class Entry:
-    """A strategy in the catalogue.
+class Capabilities:
+    """What a strategy accepts, needs and does. It holds no user code, so a `Config` that has one can be pickled.
 
     Attributes:
-        make: the strategy, from its update rule and the options that were given, under the strategy's own names.
-        takes: which options it has, by their flags, and what it calls them.
-        hosted: whether its parameters may be on servers, or in windows.
-        served: whether they are on servers unless it is told otherwise.
-        plain: whether momentum is 0 unless given: as in its paper; besides, asynchrony acts like momentum.
-        ruled: whether it has an update rule, and so a learning rate: a line search has none.
-        counted: whether a step is known to be one gradient, whose matrix products are the limit of its speed.
-        one_node: whether its workers need a memory that they share.
-        minimises: whether it needs a function and its gradient, which contrastive divergence is not.
-        foreseen: whether a worker knows an epoch's minibatches when it begins, so that others may make them ahead.
-        parts: in how many parts it cuts the network unless told otherwise, of which each rank trains one by itself;
-            None: each worker trains all of it.
-        steps: how its workers make them.
-        gain: how many times an update counts in the end where it gains a momentum; None: as often as there are workers.
-        overwrites: whether a worker's update takes the place of those that others have made meanwhile.
-        signed: whether every weight moves by the learning rate, whatever its gradient.
-        name: on the command line.
-        summary: what it does, in a line of `--help`.
-        kind: the class that declares its options; None of a user's own.
+        takes: The strategy's options, as a map from flag to field name.
+        hosting: Where an asynchronous strategy keeps the parameters (by default, for a class). None if synchronous.
+        ruled: Whether it has an update rule, and so a learning rate. A line search has none.
+        plain: Whether momentum defaults to 0, as in its paper. Asynchrony itself acts like momentum.
+        counted: Whether a step is known to be one gradient, whose matrix products limit its speed.
+        one_node: Whether its workers need shared memory.
+        minimises: Whether it needs a function with its gradient, which contrastive divergence is not.
+        foreseen: Whether a worker knows an epoch's batches in advance, so that data servers can prepare them.
+        self_contained: Whether its workers are synchronous and need only their own batches, in order.
+        controls_steps: Whether it acts inside the backward pass or skips rounds, which a user's own loop cannot do.
+        overwrites: Whether a worker's update replaces those that other workers have made in the meantime.
+        signed: Whether every weight moves by the learning rate, whatever the size of its gradient.
+        parts: The default number of parts into which it cuts the network, one per rank. None if it does not cut it.
+        steps: How its workers take their steps.
+        gain: The factor by which an outer momentum amplifies an update. None means the number of workers.
+        name: Its name on the command line. Empty for a user's strategy.
+        summary: Its line in `--help`.
+        kind: The class of a built-in strategy. None for a user's strategy.
     """
 
-    make: Callable[..., Strategy]
     takes: dict[str, str]
-    hosted: bool = False
-    served: bool = False
-    plain: bool = False
+    hosting: Hosting | None = None
     ruled: bool = True
+    plain: bool = False
     counted: bool = True
     one_node: bool = False
     minimises: bool = False
     foreseen: bool = True
+    self_contained: bool = False
+    controls_steps: bool = False
+    overwrites: bool = False
+    signed: bool = False
     parts: int | None = None
     steps: Steps = "alone"
     gain: float | None = None
-    overwrites: bool = False
-    signed: bool = False
     name: str = ""
     summary: str = ""
     kind: type[Strategy] | None = None
 
+    @property
+    def asynchronous(self) -> bool:
+        """Whether each worker runs at its own pace."""
+        return self.hosting is not None
 
-_DECLARED: dict[type, Entry] = {}  # by the class itself: one derived from it is another strategy
+    @property
+    def hosted(self) -> bool:
+        """Whether the `server` option decides where the parameters are: on server ranks or in MPI windows."""
+        return "hosting" in self.takes
+
+    @property
+    def served(self) -> bool:
+        """Whether the parameters are on server ranks by default."""
+        return self.hosting is not None and self.hosting.servers > 0
+
+    @property
+    def defaults(self) -> dict[str, Any]:
+        """The defaults of a built-in strategy's options, by field name. Empty for a user's strategy."""
+        return {one.name: one.default for one in options_of(self.kind)} if self.kind else {}
+
+    def make(self, rule: Rule, **options: Any) -> Strategy:
+        """Create the built-in strategy from an update rule and options by their field names."""
+        if self.kind is None:
+            raise TypeError("Only a built-in strategy can be created from its capabilities.")
+        return self.kind(**options, **({"rule": rule} if self.ruled else {}))
+
+
+Entry = Capabilities
+
+_DECLARED: dict[type, Capabilities] = {}  # by exact class, because a subclass is another strategy
 
 
 def declared(
@@ -82,68 +114,85 @@ def declared(
     gain: float | None = None,
     overwrites: bool = False,
     signed: bool = False,
+    self_contained: bool = False,
 ) -> Callable[[type[S]], type[S]]:
-    """What a strategy of the catalogue says above its dataclass: see `Entry`.
+    """Return a decorator that records the `Capabilities` of a strategy dataclass.
 
-    With a field `rule` it gets an update rule; with a field `hosting` its parameters may be on servers; with a field
-    `parts` each rank of a worker trains a part of the network by itself. Each field is an
-    `anabranch.utils.fields.option`; what that says joins the class's documentation.
+    The other capabilities follow from the fields: `rule` receives the update rule, `hosting` the location of the
+    parameters, and `parts` cuts the network. Declare each field with `anabranch.utils.fields.option`; its help is
+    appended to the docstring of the class.
     """
 
-    def noted(kind: type[S]) -> type[S]:
-        own = {f.name for f in fields(kind)}  # type: ignore[arg-type] # a strategy is a dataclass
-        _DECLARED[kind] = Entry(
-            make=kind if "rule" in own else _without_rule(kind),
-            takes=declared_names(kind) | {name: name for name in own & {"hosting"}},
-            hosted="hosting" in own,
-            served=is_served(kind),
+    def record(kind: type[S]) -> type[S]:
+        names = {f.name for f in fields(kind)}  # type: ignore[arg-type] # a strategy is a dataclass
+        _DECLARED[kind] = Capabilities(
+            takes=declared_flags(kind) | {name: name for name in names & {"hosting"}},
+            hosting=hosting_of(kind),
+            ruled="rule" in names,
             plain=plain,
-            ruled="rule" in own,
             counted=counted,
             one_node=one_node,
             minimises=minimises,
             foreseen=foreseen,
-            parts=getattr(kind, "parts", None),  # a field's default is the class's, too
-            steps=steps,
-            gain=gain,
+            self_contained=self_contained,
             overwrites=overwrites,
             signed=signed,
+            parts=getattr(kind, "parts", None),  # a field's default is a class attribute
+            steps=steps,
+            gain=gain,
             name=name,
             summary=summary,
             kind=kind,
         )
-        if kind.__doc__:  # python -OO has none
-            told = "".join(f"    {one.name}: {_described(one)}\n" for one in options_of(kind))
-            kind.__doc__ = f"{inspect.cleandoc(kind.__doc__)}\n\nAttributes:\n{told}"
+        if kind.__doc__:  # python -OO removes docstrings
+            attributes = "".join(f"    {one.name}: {_describe_option(one)}\n" for one in options_of(kind))
+            kind.__doc__ = f"{inspect.cleandoc(kind.__doc__)}\n\nAttributes:\n{attributes}"
         return kind
 
-    return noted
+    return record
 
 
-def declaration_of(kind: Any) -> Entry | None:
-    """What this very class says of itself; None of a user's own."""
+def capabilities_of(strategy: Any) -> Capabilities:
+    """Read the capabilities of a strategy object.
+
+    An object has its own rule and options, so the capabilities that only serve to choose those keep their defaults.
+    """
+    hosting, exact = hosting_of(strategy), declaration_of(type(strategy))
+    inherited = next(filter(None, map(declaration_of, type(strategy).__mro__)), None)
+    self_contained = inherited.self_contained if inherited else not hasattr(strategy, "hosting")
+    in_backward = getattr(strategy, "overlap", False) or getattr(strategy, "push", "gradients") != "gradients"
+    return Capabilities(
+        takes={"hosting": "hosting"} if hosting and hosting.kind != "shared" else {},
+        hosting=hosting,
+        counted=False,
+        self_contained=self_contained and not getattr(strategy, "balance", False),
+        controls_steps=bool(in_backward) or _skips_rounds(strategy),
+        parts=strategy.parts if exact and exact.parts else None,
+    )
+
+
+def declaration_of(kind: Any) -> Capabilities | None:
+    """Return the capabilities that exactly this class has declared, or None."""
     return _DECLARED.get(kind) if isinstance(kind, type) else None
 
 
-def declared_names(kind: Any) -> dict[str, str]:
-    """What a class calls the options that it declares, by their flags."""
+def declared_flags(kind: Any) -> dict[str, str]:
+    """Return the options that a class declares, as a map from flag to field name."""
     declares = isinstance(kind, type) and is_dataclass(kind)
     return {one.flag: one.name for one in options_of(kind) if one.flag is not None} if declares else {}
 
 
-def is_served(kind: Any) -> bool:
-    """Whether the parameters of a class's strategies are on servers unless it is told otherwise."""
-    usual = getattr(kind, "hosting", None)  # a field's default is the class's, too
-    return getattr(usual, "servers", 0) > 0
+def hosting_of(strategy: Any) -> Hosting | None:
+    """Return the `hosting` of a strategy object, or its default for a class. None if there is none."""
+    hosting = getattr(strategy, "hosting", None)
+    return hosting if isinstance(hosting, Hosting) else None
 
 
-def _without_rule(kind: type[Strategy]) -> Callable[..., Strategy]:
-    def made(_rule: Rule, **options: Any) -> Strategy:
-        return kind(**options)
-
-    return made
+def _skips_rounds(strategy: Any) -> bool:
+    share = getattr(strategy, "take_part", 1)
+    return isinstance(share, int | float) and share < 1  # a user's strategy may mean something else by the name
 
 
-def _described(one: Option) -> str:
+def _describe_option(one: Option) -> str:
     paper = f" ({one.paper} in the paper)" if one.paper else ""
     return f"{one.help}{paper}{'' if one.flag is None else f'; {one.usual} unless given'}."

@@ -32,7 +32,14 @@ from anabranch.utils.fields import check_ranges, option
 _EFFORT = 60  # of three transforms and the choice, in updates of a weight
 
 
-@declared("demo", "workers share the strongest frequencies of their momenta", plain=True, steps="together", signed=True)
+@declared(
+    "demo",
+    "workers share the strongest frequencies of their momenta",
+    plain=True,
+    steps="together",
+    signed=True,
+    self_contained=True,
+)
 @dataclass(frozen=True)
 class DeMo:
     """Decoupled momentum."""

@@ -32,8 +32,12 @@ from anabranch.utils.fields import check_ranges, option
 
 
 @declared(
-    "diloco", "averaging, rarely, by an outer optimizer; made for --optimizer adamw", steps="in rounds", gain=7
-)  # 0.7 / (1 - 0.9)
+    "diloco",
+    "averaging, rarely, by an outer optimizer; made for --optimizer adamw",
+    steps="in rounds",
+    gain=7,  # 0.7 / (1 - 0.9)
+    self_contained=True,
+)
 @dataclass(frozen=True)
 class DiLoCo:
     """Inner steps alone, outer steps together."""

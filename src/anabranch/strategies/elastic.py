@@ -83,7 +83,7 @@ class Elastic:
             replica.push(stretch(w, optimizer.without_look_ahead(), centre, alpha, out=e))
 
 
-@declared("easgd-sync", "elastic averaging, in step", steps="on springs")
+@declared("easgd-sync", "elastic averaging, in step", steps="on springs", self_contained=True)
 @dataclass(frozen=True)
 class ElasticSync:
     """Elastic averaging, all workers in step."""

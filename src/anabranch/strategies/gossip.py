@@ -29,7 +29,7 @@ Graph = Literal["ring", "random", "exponential"]
 _WEIGHTS = 120  # tag
 
 
-@declared("gossip", "each worker averages with a few neighbours")
+@declared("gossip", "each worker averages with a few neighbours", self_contained=True)
 @dataclass(frozen=True)
 class Gossip:
     """Decentralised SGD."""

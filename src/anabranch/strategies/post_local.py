@@ -29,7 +29,7 @@ from anabranch.types import Step
 from anabranch.utils.fields import check_ranges, option
 
 
-@declared("post-local", "allreduce at first, then averaging")
+@declared("post-local", "allreduce at first, then averaging", self_contained=True)
 @dataclass(frozen=True)
 class PostLocal:
     """In lockstep until the switch, alone from round to round after it."""

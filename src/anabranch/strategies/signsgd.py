@@ -27,7 +27,14 @@ from anabranch.types import Step
 from anabranch.utils.fields import check_ranges, option
 
 
-@declared("signsgd", "workers vote on the sign of each weight's step", plain=True, steps="together", signed=True)
+@declared(
+    "signsgd",
+    "workers vote on the sign of each weight's step",
+    plain=True,
+    steps="together",
+    signed=True,
+    self_contained=True,
+)
 @dataclass(frozen=True)
 class SignSGD:
     """Steps of one length, in the direction of the majority."""

@@ -30,7 +30,13 @@ from anabranch.types import Step
 from anabranch.utils.fields import check_ranges, option
 
 
-@declared("slowmo", "averaging, with a slow momentum that follows the schedule", steps="in rounds", gain=2)
+@declared(
+    "slowmo",
+    "averaging, with a slow momentum that follows the schedule",
+    steps="in rounds",
+    gain=2,
+    self_contained=True,
+)
 @dataclass(frozen=True)
 class SlowMo:
     """Local SGD with slow momentum."""

@@ -37,7 +37,13 @@ from anabranch.utils.fields import check_ranges, option
 _IN_FLIGHT = 2  # a value of a fragment's `owed`; 1 means that its mean has arrived but is not applied yet
 
 
-@declared("streaming-diloco", "diloco, a fragment at a time, sent while workers compute", steps="in rounds", gain=4)
+@declared(
+    "streaming-diloco",
+    "diloco, a fragment at a time, sent while workers compute",
+    steps="in rounds",
+    gain=4,
+    self_contained=True,
+)
 @dataclass(frozen=True)
 class StreamingDiLoCo:
     """Outer steps fragment by fragment, behind the inner ones."""

@@ -18,6 +18,7 @@ from anabranch.comm.base import Communicator
 from anabranch.errors import Interrupted, UsageError
 from anabranch.optim import Rule
 from anabranch.strategies import FixedEpochs, Hosting, Strategy
+from anabranch.strategies.declaration import capabilities_of
 from anabranch.testing.tasks import (
     EPOCHS,
     OBJECTIVES,
@@ -43,8 +44,8 @@ PLACES = (Hosting(), Hosting("ranks", 1), Hosting("ranks", 2, "hashed"))
 
 
 def is_own_pace(strategy: Strategy) -> bool:
-    """Whether its workers do not meet: such a strategy says where the parameters are."""
-    return isinstance(getattr(strategy, "hosting", None), Hosting)
+    """Return whether `strategy` is asynchronous."""
+    return capabilities_of(strategy).asynchronous
 
 
 def servers(strategy: Strategy) -> int:

@@ -7,10 +7,11 @@ from typing import Generic, TypeVar, cast
 
 from anabranch.comm.base import Communicator
 from anabranch.objectives.evaluation.measures import CHUNK
+from anabranch.optim import Rule
 from anabranch.seeding import derive_seed
-from anabranch.strategies import Strategy, strategy
-from anabranch.strategies.catalogue import find
-from anabranch.strategies.declaration import Entry
+from anabranch.strategies import Strategy
+from anabranch.strategies.catalogue import UserStrategy, make_strategy
+from anabranch.strategies.declaration import Capabilities
 from anabranch.training.config.phase import Draw, PhaseOptions
 from anabranch.training.config.schema import Config
 from anabranch.training.pretrain import Pretraining
@@ -38,7 +39,7 @@ class Phase(Generic[Plan]):
         batch: examples of an update, on each worker; at most.
         workers: how many take part.
         servers: ranks that serve them; they come first.
-        entry: what the catalogue says of the strategy.
+        entry: the capabilities of the strategy.
         make: another strategy object like the plan's.
     """
 
@@ -46,7 +47,7 @@ class Phase(Generic[Plan]):
     batch: int
     workers: int
     servers: int
-    entry: Entry
+    entry: Capabilities
     make: Callable[[], Strategy]
 
     def own(self) -> "Phase[Plan]":
@@ -54,15 +55,11 @@ class Phase(Generic[Plan]):
         return replace(self, plan=replace(self.plan, strategy=self.make()))
 
 
-def pretraining(config: Config) -> Phase[Pretraining]:
-    """Of the layers of a DBN, as RBMs or as denoising autoencoders.
-
-    Raises:
-        UsageError: an option is out of its range, or two do not go together.
-    """
+def pretraining(config: Config, given: UserStrategy | None = None) -> Phase[Pretraining]:
+    """Plan the training of a DBN's layers, as RBMs or denoising autoencoders. `given` is as in `strategy_factory`."""
     options, phase = config.training, PhaseOptions.of(config.training)
     name = config.parallel.strategy
-    make = _strategy(config, phase, name)
+    make = strategy_factory(config, name, phase.rule, given)
     plan = Pretraining(
         strategy=make(),
         stopping=phase.stopping,
@@ -80,17 +77,13 @@ def pretraining(config: Config) -> Phase[Pretraining]:
         keep_best=options.keep == "best",
     )
     workers = config.parallel.workers
-    return Phase(plan, phase.batch * phase.accumulate, workers, _servers(config, name), find(name), make)
+    return Phase(plan, phase.batch * phase.accumulate, workers, _servers(config, name), config.capabilities(name), make)
 
 
-def training(config: Config) -> Phase[Supervision]:
-    """Of a model that is no DBN, by back-propagation.
-
-    Raises:
-        UsageError: as `pretraining`.
-    """
+def training(config: Config, given: UserStrategy | None = None) -> Phase[Supervision]:
+    """Plan the training of a model other than a DBN, by back-propagation. `given` is as in `strategy_factory`."""
     options, parallel = PhaseOptions.of(config.training), config.parallel
-    return _supervised(config, options, parallel.strategy, parallel.workers, config.training.penalty)
+    return _supervised(config, options, parallel.strategy, parallel.workers, given, config.training.penalty)
 
 
 def evaluation_batch_size(config: Config, examples: int | None = None) -> int | None:
@@ -108,20 +101,16 @@ def evaluation_batch_size(config: Config, examples: int | None = None) -> int | 
     return min(size, CHUNK)
 
 
-def finetuning(config: Config) -> Phase[Supervision]:
-    """Of a pretrained DBN as a classifier, by back-propagation.
-
-    Raises:
-        UsageError: as `pretraining`.
-    """
+def finetuning(config: Config, given: UserStrategy | None = None) -> Phase[Supervision]:
+    """Plan the fine-tuning of a pretrained DBN as a classifier. `given` is as in `strategy_factory`."""
     options = PhaseOptions.of(config.finetuning)
-    return _supervised(config, options, config.finetuning_strategy, config.finetuning_workers)
+    return _supervised(config, options, config.finetuning_strategy, config.finetuning_workers, given)
 
 
 def _supervised(
-    config: Config, phase: PhaseOptions, name: str, workers: int, penalty: float = 0.0
+    config: Config, phase: PhaseOptions, name: str, workers: int, given: UserStrategy | None, penalty: float = 0.0
 ) -> Phase[Supervision]:
-    make = _strategy(config, phase, name)
+    make = strategy_factory(config, name, phase.rule, given)
     plan = Supervision(
         strategy=make(),
         stopping=phase.stopping,
@@ -134,13 +123,18 @@ def _supervised(
         accumulate=phase.accumulate,
         max_batch=evaluation_batch_size(config),
     )
-    return Phase(plan, phase.batch * phase.accumulate, workers, _servers(config, name), find(name), make)
+    return Phase(plan, phase.batch * phase.accumulate, workers, _servers(config, name), config.capabilities(name), make)
 
 
-def _strategy(config: Config, phase: PhaseOptions, name: str) -> Callable[[], Strategy]:
-    """What makes the strategy of that name, with the update rule of `phase`."""
-    return partial(strategy, name, phase.rule, config.strategy_options(name))
+def strategy_factory(config: Config, name: str, rule: Rule, given: UserStrategy | None) -> Callable[[], Strategy]:
+    """Return a function that creates the run's strategy `name`.
+
+    `given` is the object or class that `config.user_strategy` describes, if there is one.
+    """
+    return partial(
+        make_strategy, name, rule, config.strategy_options(name), given if config.is_user_strategy(name) else None
+    )
 
 
 def _servers(config: Config, name: str) -> int:
-    return config.layout.servers if find(name).hosted else 0
+    return config.layout.servers if config.capabilities(name).hosted else 0

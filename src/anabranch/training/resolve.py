@@ -80,7 +80,8 @@ def resolve(
     if not config.model.description.layered:
         dataset = as_taken(outline, dataset, FLOAT32)
     supervised = bool(dataset.outputs and (config.finetuning.finetune_epochs or not isinstance(outline, DBN)))
-    dataset = weighed(dataset, config.data.class_weight, usual_loss=supervised and parts.loss is None)
+    class_weight = config.data.class_weight if parts.class_weight is None else parts.class_weight
+    dataset = weighed(dataset, class_weight, usual_loss=supervised and parts.loss is None)
     gaussian = isinstance(outline, DBN) and outline.layers[0].gaussian
     pooled = dataset.partitions
     variance = (pooled.variance if pooled else variance_of(dataset.train)) if gaussian else None
@@ -186,13 +187,13 @@ def _checked(config: Config, dataset: Dataset, parts: UserObjects, threads: int,
         check_tracker(config.run.track)
     check_sharding(examples, config.parallel.workers, options.batch)
     _check_accumulated(options, examples // config.parallel.workers)
-    training = plans.pretraining(config) if layerwise else plans.training(config)
-    check_settled(config)
+    training = plans.pretraining(config, parts.strategy) if layerwise else plans.training(config, parts.strategy)
+    check_settled(config, training.plan.strategy)
     augmented(dataset, config.data.augmentation, config.training.seed)  # refuses what are no pictures
     if kind == "dbn" and config.model.units in ("bernoulli", "potts"):
         check_unit_interval(dataset.train, dataset.name)
     labelled = config.finetuning.finetune_epochs and dataset.outputs
-    finetuning = _finetuning(config, examples) if layerwise and labelled else None
+    finetuning = _finetuning(config, examples, parts) if layerwise and labelled else None
     if finetuning is None and (chosen := config.finetuning.finetune_strategy):
         raise UsageError(
             f"{flag('finetune_strategy')} {chosen} is for fine-tuning, which needs a dbn, labels and "
@@ -221,10 +222,10 @@ def _check_accumulated(options: PhaseOptions, share: int) -> None:
         )
 
 
-def _finetuning(config: Config, examples: int) -> Phase[Supervision]:
+def _finetuning(config: Config, examples: int, parts: UserObjects) -> Phase[Supervision]:
     options = PhaseOptions.of(config.finetuning)
     check_sharding(examples, config.finetuning_workers, options.batch)
-    phase = plans.finetuning(config)
+    phase = plans.finetuning(config, parts.strategy)
     options.check_momenta()
     # Reject an invalid dropout probability now, and not after hours of pretraining.
     mlp([1, 1], dropout=config.finetuning.finetune_dropout, generator=torch.Generator())

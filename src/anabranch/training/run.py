@@ -17,6 +17,7 @@ from anabranch.objectives import Loss
 from anabranch.objectives.evaluation.measures import Metric
 from anabranch.objectives.numerics import Numerics
 from anabranch.strategies import Hosting
+from anabranch.strategies.catalogue import UserStrategy
 from anabranch.strategies.parameter_server.meeting import by_first
 from anabranch.strategies.parameter_server.served import survivors
 from anabranch.training import plans
@@ -49,6 +50,8 @@ class UserObjects:
             (if anything does), and at rank 0 the summary.
         metrics: further figures of the test part, by their names.
         replicas: each rank's own module and loss, where ranks of one process have several; in place of `build`, `loss`.
+        strategy: the strategy object or class that `Config.user_strategy` describes.
+        class_weight: the weight of each class, by its name or label.
     """
 
     build: Build = build_model
@@ -59,6 +62,8 @@ class UserObjects:
     metrics: Mapping[str, Metric] = field(default_factory=dict)
     replicas: Sequence[tuple[nn.Module, Loss | None]] = ()
     first_rank: int = 0  # whose the first of them is
+    strategy: UserStrategy | None = None
+    class_weight: Mapping[Any, float] | None = None
 
     def of(self, rank: int) -> "UserObjects":
         """Those of one rank, where each has a module of its own."""

@@ -1,7 +1,9 @@
 """Examples that count more than others: by their class, or each by its own weight."""
 
 import math
+from collections.abc import Mapping
 from dataclasses import replace
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -13,11 +15,11 @@ from anabranch.objectives.outputs import with_weights
 from anabranch.utils.formatting import separated
 
 
-def weighed(dataset: Dataset, class_weight: str | None, *, usual_loss: bool) -> Dataset:
-    """With the weights of the training and validation examples times those of their classes.
+def weighed(dataset: Dataset, class_weight: str | Mapping[Any, float] | None, *, usual_loss: bool) -> Dataset:
+    """Multiply the weights of the training and validation examples by the weights of their classes.
 
-    Raises:
-        UsageError: there are weights, which the run would not use: it trains nothing by a `usual_loss`, say.
+    `class_weight` is a mapping, or the text of `--class-weight`. Weights are rejected where the run would ignore them,
+    for example without a built-in loss (`usual_loss`).
     """
     if class_weight is None and dataset.train.weights is None:
         return dataset
@@ -28,7 +30,7 @@ def weighed(dataset: Dataset, class_weight: str | None, *, usual_loss: bool) -> 
         )
     if class_weight is None:
         return dataset
-    factors = _of_classes(dataset, class_weight)
+    factors = _class_factors(dataset, class_weight)
 
     def times(part: Examples) -> Examples:
         weights = factors[part.labels] * (1 if part.weights is None else part.weights)
@@ -46,20 +48,25 @@ def packed(examples: Examples) -> Examples:
     return replace(examples, labels=with_weights(examples.labels, examples.weights))
 
 
-def _of_classes(dataset: Dataset, text: str) -> Tensor:
+def _class_factors(dataset: Dataset, class_weight: str | Mapping[Any, float]) -> Tensor:
     if not dataset.classes or dataset.train.labels is None:
         raise UsageError(f"{flag('class_weight')} is for classes, and {dataset.name} has none: leave it out.")
-    if text == "balanced":
+    if class_weight == "balanced":
         totals = dataset.train.labels.bincount(dataset.train.weights, dataset.classes).double()
         return torch.where(totals > 0, 1 / totals, 0)
+    terms: list[tuple[str, str, Any]]  # name, "=" and weight
+    if isinstance(class_weight, str):
+        terms = [term.rpartition("=") for term in separated(class_weight)]
+    else:
+        terms = [(f"{name}", "=", weight) for name, weight in class_weight.items()]
     factors = torch.ones(dataset.classes, dtype=torch.float64)
-    for term in separated(text):
-        name, _, number = term.rpartition("=")
+    for name, equals, number in terms:
         try:
             weight = float(number)
-        except ValueError:
+        except (TypeError, ValueError):
             weight = math.nan
         if not (name and 0 <= weight < math.inf):
+            term = f"{name}{equals}{number}"
             raise UsageError(
                 f"{flag('class_weight')} has '{term}': give balanced, or such as {dataset.class_names[0]}=5."
             )

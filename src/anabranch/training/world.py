@@ -16,7 +16,6 @@ from anabranch.comm.base import Communicator, Feature
 from anabranch.comm.processes import PROCESSES
 from anabranch.comm.tensors import gather_all, share_text
 from anabranch.errors import AnabranchError, UsageError, flag, unknown_name
-from anabranch.strategies.catalogue import find
 from anabranch.strategies.parameter_server.onesided import ProbeResult, probe
 from anabranch.training.config.checks import check_before_launch
 from anabranch.training.config.schema import TERMS, Config, World
@@ -97,7 +96,7 @@ def with_world(config: Config) -> Config:
 
 def _check_carried(config: Config, processes: int) -> None:
     """Refuse what needs a process for each worker."""
-    sharing = any(find(name).one_node for name in config.strategy_names) or config.layout.workers_per_replica > 1
+    sharing = any(entry.one_node for entry in config.all_capabilities) or config.layout.workers_per_replica > 1
     if sharing or config.parallel.server == "window":
         raise UsageError(
             f"workers that share memory or windows need a process each, and there are {processes} for "
@@ -189,7 +188,7 @@ def with_server(config: Config, comm: Communicator, display: Display) -> Config:
 
 def _check_features(config: Config, comm: Communicator) -> None:
     """Have the world say now what it lacks, and not when the data are loaded."""
-    if any(find(name).one_node for name in config.strategy_names) and not comm.provides >= ONE_NODE:
+    if any(entry.one_node for entry in config.all_capabilities) and not comm.provides >= ONE_NODE:
         with comm.shared(torch.zeros(0)), comm.window(torch.zeros(0)):
             pass
     if config.parallel.server == "window" and Feature.WINDOW not in comm.provides:

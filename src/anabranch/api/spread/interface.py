@@ -29,7 +29,7 @@ from anabranch.models.state import ModuleState
 from anabranch.objectives.sharing import share_state
 from anabranch.optim import DEFAULT_RULE
 from anabranch.strategies import Allreduce, PostLocal, Strategy, catalogue
-from anabranch.strategies.declaration import SIGNED_RULE
+from anabranch.strategies.declaration import SIGNED_RULE, capabilities_of
 from anabranch.training.config.schema import World
 from anabranch.training.world import check_started, found_ranks, joins_nobody
 from anabranch.utils.launch_info import on_its_own
@@ -121,8 +121,8 @@ def _chosen(strategy: str | Strategy, options: Mapping[str, Any], steps_per_epoc
         or getattr(strategy, "rule", DEFAULT_RULE) not in (DEFAULT_RULE, SIGNED_RULE)
     ):
         raise UsageError("give a strategy object its options, but no rule, which is your optimizer: DiLoCo(every=100).")
-    within = getattr(strategy, "overlap", False) or getattr(strategy, "push", "gradients") != "gradients"
-    if within or getattr(strategy, "take_part", 1) < 1 or not catalogue.is_self_contained(strategy):
+    capabilities = capabilities_of(strategy)
+    if capabilities.controls_steps or not capabilities.self_contained:
         raise UsageError(
             f"this strategy needs the loop of anabranch.fit: here use one of {', '.join(catalogue.SELF_CONTAINED)}, "
             "without balance, overlap, push or take_part."

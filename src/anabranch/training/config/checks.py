@@ -5,8 +5,9 @@ from typing import get_args
 from anabranch.errors import UsageError, flag
 from anabranch.objectives import check_penalty
 from anabranch.optim import DEFAULT_RULE
-from anabranch.strategies import Hosting
-from anabranch.strategies.catalogue import CATALOGUE, find, strategy
+from anabranch.strategies import Strategy
+from anabranch.strategies.catalogue import CATALOGUE, make_strategy
+from anabranch.strategies.declaration import capabilities_of
 from anabranch.training.config.declaration import Need
 from anabranch.training.config.phase import Draw, PhaseOptions, usual_momentum
 from anabranch.training.config.schema import TERMS, Config
@@ -34,15 +35,12 @@ def check_before_launch(config: Config) -> None:
             f"and with {flag('copies')} 2 any rank."
         )
     for name in sorted(config.strategy_names):
-        strategy(name, DEFAULT_RULE, config.strategy_options(name))
+        if not config.is_user_strategy(name):  # which `fit` has checked
+            make_strategy(name, DEFAULT_RULE, config.strategy_options(name))
 
 
-def check_settled(config: Config) -> None:
-    """Refuse what is wrong with options in which nothing is left open.
-
-    Raises:
-        UsageError: naming it.
-    """
+def check_settled(config: Config, strategy: Strategy) -> None:
+    """Reject invalid combinations in a fully resolved config, whose first phase trains with `strategy`."""
     name, options = config.parallel.strategy, config.training
     PhaseOptions.of(options).check_momenta()
     if options.decay != "all" and options.optimizer != "adamw":
@@ -50,14 +48,14 @@ def check_settled(config: Config) -> None:
             f"{flag('decay')} {options.decay} is for adamw, but the update rule is {options.optimizer}: leave it out "
             f"({flag('penalty')} is on weights alone in any case)."
         )
-    _check_needs(config, *get_args(Need))
+    _check_needs(config, *get_args(Need), asynchronous=capabilities_of(strategy).asynchronous)
     check_sharing_out(config)
     if config.model.description.kind != "dbn":
         check_penalty(options.penalty)
         return
     _check_drawn(config)
     _check_likelihood(config)
-    if find(name).minimises and options.pretraining == "contrastive":
+    if config.capabilities().minimises and options.pretraining == "contrastive":
         raise UsageError(
             f"{flag('strategy')} {name} minimises a function, and contrastive divergence is none: use "
             f"{flag('pretraining')} denoising, {flag('model')} mlp, or another strategy (it can be the "
@@ -88,20 +86,21 @@ def check_ranges(config: Config) -> None:
         )
 
 
-def _check_needs(config: Config, *needs: Need) -> None:
+def _check_needs(config: Config, *needs: Need, asynchronous: bool = False) -> None:
     """Refuse options that were changed, and need one of these things, which the run lacks."""
+    finetuning = config.capabilities(config.finetuning_strategy)
     usual = with_usual(Config(), config.model.model, config.data.target).changed(
-        momentum=usual_momentum(config.training.optimizer, config.parallel.strategy),
-        finetune_momentum=usual_momentum(config.finetuning.finetune_optimizer, config.finetuning_strategy),
+        momentum=usual_momentum(config.training.optimizer, config.capabilities()),
+        finetune_momentum=usual_momentum(config.finetuning.finetune_optimizer, finetuning),
     )
     for need in needs:
         changed = [name for name, terms in TERMS.items() if need in terms.needs and config[name] != usual[name]]
         words = [flag(name) if config[name] is True else f"{flag(name)} {config[name]}" for name in changed]
-        if words and (sentence := _refusal(config, need, words)):
+        if words and (sentence := _refusal(config, need, words, asynchronous=asynchronous)):
             raise UsageError(sentence)
 
 
-def _refusal(config: Config, need: Need, options: list[str]) -> str | None:
+def _refusal(config: Config, need: Need, options: list[str], *, asynchronous: bool) -> str | None:
     """Of `options` as they were given; None if the run has what they `need`."""
     model, layers, name = config.model.description, config.training.pretraining, config.parallel.strategy
     dbn, under, first = model.kind == "dbn", f"{flag('strategy')} {name}", options[0]
@@ -125,7 +124,7 @@ def _refusal(config: Config, need: Need, options: list[str]) -> str | None:
             return unused(f"an mlp, which {model} is not")
         case "adamw" if config.training.optimizer != "adamw":
             return unused("adamw")
-        case "update rule" if not find(name).ruled:
+        case "update rule" if not config.capabilities().ruled:
             return unused(f"an update rule, and {under} has none")
         case "parameter server" if config.layout.hosting is None:
             hosted = ", ".join(name for name, entry in sorted(CATALOGUE.items()) if entry.hosted)
@@ -137,17 +136,12 @@ def _refusal(config: Config, need: Need, options: list[str]) -> str | None:
             return f"{first} is for a network that several ranks share: add {flag('split')} 2."
         case "whole layers" if config.layout.span > 1:
             return unused("layers that are not shared out over several ranks")
-        case "in step" if _goes_at_own_pace(config):
+        case "in step" if asynchronous:
             return (
                 f"{first} needs workers in step, but those of {under} go at their own pace: choose another strategy, "
                 "such as averaging."
             )
     return None
-
-
-def _goes_at_own_pace(config: Config) -> bool:
-    name = config.parallel.strategy
-    return isinstance(getattr(strategy(name, DEFAULT_RULE, config.strategy_options(name)), "hosting", None), Hosting)
 
 
 def _check_likelihood(config: Config) -> None:

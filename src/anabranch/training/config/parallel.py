@@ -11,7 +11,8 @@ import tyro
 from anabranch.comm.compression import NONE
 from anabranch.errors import UsageError, flag
 from anabranch.models.parallel.plan import Cut
-from anabranch.strategies.catalogue import CATALOGUE, find
+from anabranch.strategies.catalogue import CATALOGUE
+from anabranch.strategies.declaration import Capabilities
 from anabranch.strategies.parameter_server.hosting import Hosting
 from anabranch.strategies.parameter_server.partition import Placing
 from anabranch.strategies.parameter_server.vectors import GRADIENTS
@@ -217,16 +218,16 @@ class RankLayout:
     carriers: int | None = None
 
     @classmethod
-    def of(cls, options: ParallelOptions, strategies: Collection[str]) -> "RankLayout":
-        """That of a run whose phases have these `strategies`.
+    def of(cls, options: ParallelOptions, entries: Collection[Capabilities]) -> "RankLayout":
+        """Return the layout of a run whose strategies have these capabilities.
 
         Raises:
-            UsageError: there is no such strategy or server, or they do not go with the split.
+            UsageError: there is no such server, or it does not go with the split.
         """
-        entries, said, copies = [find(name) for name in strategies], options.of_strategy(), options.copies
+        said, copies = options.of_strategy(), options.copies
         parts = next((said.get("parts", entry.parts) for entry in entries if entry.parts is not None), None)
         span = parts or options.span
-        usual = max(getattr(entry.kind, "workers_per_replica", 1) for entry in entries)  # a field's default
+        usual = max(entry.defaults.get("workers_per_replica", 1) for entry in entries)
         sharing = said.get("workers_per_replica", usual)
         encoded = said.get("compress", NONE) != NONE or said.get("push", GRADIENTS) != GRADIENTS
         served = any(entry.served for entry in entries) or encoded or max(sharing, copies, span) > 1 or "quorum" in said

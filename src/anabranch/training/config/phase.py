@@ -11,7 +11,7 @@ from anabranch.data import TODAY, Rules
 from anabranch.errors import UsageError, flag, unknown_name
 from anabranch.optim import WEIGHT_DECAY, Decay, Rule, RuleName, Schedule
 from anabranch.strategies import Convergence, FixedEpochs, Patience, Stopping
-from anabranch.strategies.catalogue import find
+from anabranch.strategies.declaration import Capabilities
 from anabranch.training.config.defaults import (
     StepRules,
     fitting_batch,
@@ -71,18 +71,15 @@ class PhaseOptions:
             clip_norm=trained.clipping(batch) if self.clip_norm is None else self.clip_norm,
         )
 
-    def settled(self, strategy: str, workers: int, examples: int, rules: Rules = TODAY) -> "PhaseOptions":
+    def settled(self, strategy: Capabilities, workers: int, examples: int, rules: Rules = TODAY) -> "PhaseOptions":
         """With the momenta and the batch size that were left open, for `workers` that share so many examples.
 
         The early momentum is at most the later one, so that `--momentum 0` is plain descent from the first epoch on.
-
-        Raises:
-            UsageError: there is no such strategy.
         """
         usual = usual_momentum(self.optimizer, strategy)
         momentum = usual if self.momentum is None else self.momentum
         early = _early(self.early_momentum, momentum)
-        sharing = 1 if find(strategy).minimises else workers  # a batch of which all compute portions is not shared out
+        sharing = 1 if strategy.minimises else workers  # a batch of which all compute portions is not shared out
         batch = fitting_batch(examples, sharing, rules) if self.batch_size is None else self.batch_size
         return replace(self, momentum=momentum, early_momentum=early, batch_size=batch)
 
@@ -159,14 +156,9 @@ def _names(table: TrainingOptions | FineTuningOptions) -> dict[str, str]:
     return {field.name: told for field in fields(PhaseOptions) if (told := f"{prefix}{field.name}") in own}
 
 
-def usual_momentum(rule: RuleName, strategy: str) -> float:
-    """The momentum where nobody asks for one: that of sgd, but none under a strategy that is plain in its paper.
-
-    Raises:
-        UsageError: there is no such strategy.
-    """
-    plain = find(strategy).plain
-    return _MOMENTUM if rule == "sgd" and not plain else 0.0
+def usual_momentum(rule: RuleName, strategy: Capabilities) -> float:
+    """Return the default momentum: that of sgd, but 0 for a strategy whose paper uses none."""
+    return _MOMENTUM if rule == "sgd" and not strategy.plain else 0.0
 
 
 @dataclass(frozen=True)

@@ -18,6 +18,7 @@ from anabranch.objectives import Outputs, Precision
 from anabranch.objectives.numerics import Numerics
 from anabranch.optim import WEIGHT_DECAY, Decay, RuleName, Schedule
 from anabranch.strategies.catalogue import Options, find
+from anabranch.strategies.declaration import Capabilities
 from anabranch.training.config.declaration import Terms, setting
 from anabranch.training.config.model import PROGRAM, ModelDescription
 from anabranch.training.config.parallel import ParallelOptions as ParallelOptions
@@ -322,6 +323,9 @@ class Config:
     training: tyro.conf.OmitArgPrefixes[TrainingOptions] = field(default_factory=TrainingOptions)
     finetuning: tyro.conf.OmitArgPrefixes[FineTuningOptions] = field(default_factory=FineTuningOptions)
     run: tyro.conf.OmitArgPrefixes[RunOptions] = field(default_factory=RunOptions)
+    user_strategy: tyro.conf.Suppress[Capabilities | None] = field(default=None, repr=False, compare=False)
+    """The capabilities of a strategy object or class, which `parallel.strategy` only labels. Not an option, and not
+    stored. The strategy itself is passed beside the config, in `UserObjects`."""
 
     def __getitem__(self, name: str) -> Any:
         return getattr(getattr(self, GROUP_OF[name]), name)
@@ -338,7 +342,21 @@ class Config:
         Raises:
             UsageError: as `RankLayout.of`.
         """
-        return RankLayout.of(self.parallel, self.strategy_names)
+        return RankLayout.of(self.parallel, self.all_capabilities)
+
+    def is_user_strategy(self, name: str) -> bool:
+        """Return whether `name` is the label of a strategy that was passed as an object or a class."""
+        return self.user_strategy is not None and name == self.parallel.strategy
+
+    def capabilities(self, name: str | None = None) -> Capabilities:
+        """Return the capabilities of the run's strategy `name`, by default that of the first phase."""
+        name = self.parallel.strategy if name is None else name
+        return self.user_strategy if self.user_strategy and self.is_user_strategy(name) else find(name)
+
+    @property
+    def all_capabilities(self) -> list[Capabilities]:
+        """The capabilities of each of the run's strategies."""
+        return [self.capabilities(name) for name in self.strategy_names]
 
     @property
     def finetuning_strategy(self) -> str:
@@ -357,8 +375,8 @@ class Config:
 
     def strategy_options(self, strategy: str) -> Options:
         """What is said to `strategy` beside its update rule: all but what is for the run's other one alone."""
-        entry = find(strategy)
-        theirs = {name for other in self.strategy_names for name in find(other).takes} - set(entry.takes)
+        entry = self.capabilities(strategy)
+        theirs = {name for other in self.all_capabilities for name in other.takes} - set(entry.takes)
         said = {name: value for name, value in self.parallel.of_strategy().items() if name not in theirs}
         return Options(**said, hosting=self.layout.hosting if entry.hosted else None)
 
@@ -394,7 +412,9 @@ class Config:
         return "validation" if self.data.validation_fraction and not self.watched_fraction else "test"
 
 
-_FIELDS = [(group, option) for group, options in vars(Config()).items() for option in fields(options)]
+GROUPS = tuple(group.name for group in fields(Config) if group.name != "user_strategy")
+"""The fields of `Config` that hold options. They are the tables of `config.toml`."""
+_FIELDS = [(group, option) for group in GROUPS for option in fields(getattr(Config(), group))]
 GROUP_OF = {option.name: group for group, option in _FIELDS}
 TERMS = {option.name: Terms.of(option) for _, option in _FIELDS}
 """Of every option, in the order of `--help`."""

@@ -3,7 +3,6 @@
 from dataclasses import replace
 from typing import Any
 
-from anabranch.strategies.catalogue import find
 from anabranch.training.config.defaults import (
     BOLD_STD,
     CAUTIOUS_RATE,
@@ -47,7 +46,7 @@ def settled(
         layerwise = config.model.description.kind == "dbn"
     if config.data.deal.startswith("dirichlet") and config.parallel.dirichlet_prior is None:
         config = config.changed(dirichlet_prior="frequencies")  # stored, because older runs without it are uniform
-    of = find(config.parallel.strategy), config.parallel.workers, examples
+    of = config.capabilities(), config.parallel.workers, examples
     if layerwise:
         trained: StepRules = RBMStepRules(
             *of,
@@ -80,7 +79,7 @@ def _first(config: Config, trained: StepRules) -> TrainingOptions:
     phase = PhaseOptions.of(config.training)
     if _suits(config, phase):
         return phase.suited(trained).within(config.training)
-    of = config.parallel.strategy, trained.workers, trained.examples
+    of = config.capabilities(), trained.workers, trained.examples
     return phase.settled(*of, config.run.rules).within(config.training)
 
 
@@ -104,10 +103,10 @@ def _met(config: Config, trained: StepRules) -> ParallelOptions:
 def _second(config: Config, examples: int, *, layerwise: bool, few: bool) -> FineTuningOptions:
     """How a DBN is fine-tuned."""
     phase = PhaseOptions.of(config.finetuning)
-    strategy, workers = config.finetuning_strategy, config.finetuning_workers
+    strategy, workers = config.capabilities(config.finetuning_strategy), config.finetuning_workers
     if not (layerwise and _suits(config, phase)):
         return phase.settled(strategy, workers, examples, config.run.rules).within(config.finetuning)
-    trained = StepRules(find(strategy), workers, examples, pretrained=True)
+    trained = StepRules(strategy, workers, examples, pretrained=True)
     if few and not trained.sluggish and isinstance(phase.learning_rate, Usual):
         phase = replace(phase, learning_rate=Usual(CAUTIOUS_RATE))
     return phase.suited(trained).within(config.finetuning)
@@ -119,7 +118,7 @@ def chosen_steps(config: Config, made: Config) -> str:
     if not (isinstance(config.training.learning_rate, Usual) and _suits(config, PhaseOptions.of(config.training))):
         return ""
     rule = {"rate": options.learning_rate, "momentum": options.momentum, "batch": options.batch}
-    chosen: dict[str, Any] = rule | {"clip": options.clip_norm} if find(made.parallel.strategy).ruled else {}
+    chosen: dict[str, Any] = rule | {"clip": options.clip_norm} if made.capabilities().ruled else {}
     given = config.parallel.of_strategy()
     chosen |= {
         name.replace("_", " "): value for name, value in made.parallel.of_strategy().items() if name not in given

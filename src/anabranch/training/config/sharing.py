@@ -3,7 +3,6 @@
 from anabranch.errors import UsageError, flag
 from anabranch.models.parallel.layout import WORD
 from anabranch.models.parallel.plan import Cut
-from anabranch.strategies.catalogue import find
 from anabranch.training.config.model import ModelDescription
 from anabranch.training.config.schema import Config, TrainingOptions
 
@@ -38,7 +37,7 @@ def _check_cut(config: Config) -> None:
 def _check_ranks(config: Config, ranks: int, option: str) -> None:
     """Refuse what a worker of several ranks cannot do, which this option gives it."""
     _check_width(config.model.description, ranks, option)
-    if alone := next((name for name in config.strategy_names if find(name).one_node), None):
+    if alone := next((name for name in config.strategy_names if config.capabilities(name).one_node), None):
         raise UsageError(
             f"the workers of {flag('strategy')} {alone} share one memory, which those of {flag(option)} {ranks} "
             "cannot: use downpour."
@@ -81,7 +80,7 @@ def _check_parts(config: Config, count: int) -> None:
     """Refuse what a network cannot do whose parts, so many, are trained each by itself."""
     p, t = config.parallel, config.training
     kind = config.model.description.kind
-    if kind == "dbn" and find(p.strategy).parts is not None:
+    if kind == "dbn" and config.capabilities().parts is not None:
         raise UsageError(
             f"{flag('strategy')} {p.strategy} trains the parts of a network, and an RBM is one layer: use another one, "
             f"and {flag('finetune_strategy')} {p.strategy}."
@@ -126,7 +125,7 @@ def check_data_servers(config: Config) -> None:
         )
     if config.layout.span > 1:
         raise UsageError(f"{asked} feeds workers of one rank, and here each has {config.layout.span}: {remedy}.")
-    if not find(strategy).foreseen:
+    if not config.capabilities().foreseen:
         raise UsageError(
             f"{asked} makes the minibatches of an epoch ahead, and {flag('strategy')} {strategy} has none: {remedy}."
         )

@@ -7,7 +7,7 @@ from typing import Any, get_type_hints
 from anabranch.errors import UsageError, unknown_name
 from anabranch.models.convolutional.catalogue import ARCHITECTURES
 from anabranch.training.config.model import ModelDescription
-from anabranch.training.config.schema import Config, RunOptions, TrainingOptions
+from anabranch.training.config.schema import GROUPS, Config, RunOptions, TrainingOptions
 from anabranch.utils.toml import read_tables
 
 _PCD = {"persistent": True, "batch_size": 100, "momentum": 0.0, "weight_cost": 0.0, "bias_start": "data"}
@@ -72,7 +72,7 @@ def read_toml(path: Path, base: Config, *, with_out: bool = True) -> Config:
         UsageError: no such file, no TOML, or an option that does not exist or has the wrong type.
     """
     tables = read_tables(path, "configuration")
-    whole = tables.keys() >= {field.name for field in dataclasses.fields(Config)}
+    whole = tables.keys() >= set(GROUPS)
     if whole and isinstance(own := tables["run"], dict) and "rules" not in own:
         base = updated(base, {"run": {"rules": STORED.run.rules}}, str(path))
     elif whole and isinstance(own, dict) and own["rules"] == 2 and "steps" not in tables["training"]:
@@ -102,7 +102,7 @@ def updated(config: Config, tables: dict[str, Any], source: str) -> Config:
         UsageError: naming `source`.
     """
     changes = {}
-    groups = {f.name: getattr(config, f.name) for f in dataclasses.fields(config)}
+    groups = {name: getattr(config, name) for name in GROUPS}
     for name, table in tables.items():
         if name not in groups:
             raise unknown_name(f"table in {source}", name, groups)
@@ -114,7 +114,7 @@ def updated(config: Config, tables: dict[str, Any], source: str) -> Config:
 
 def tables(config: Config) -> dict[str, dict[str, Any]]:
     """The options as nested tables; those without a value are left out, for TOML has no null."""
-    groups: dict[str, dict[str, Any]] = dataclasses.asdict(config)
+    groups = {name: dataclasses.asdict(getattr(config, name)) for name in GROUPS}
     return {
         group: {name: value for name, value in options.items() if value is not None}
         for group, options in groups.items()
