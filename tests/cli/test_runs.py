@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 from anabranch.cli.main import main
-from anabranch.training.cleaning import delete, waste_of
-from anabranch.training.folder import RunFolder
-from anabranch.training.listing import files_in, read_run
+from anabranch.training.cleaning import delete, find_waste
+from anabranch.training.listing import describe_run, files_in
+from anabranch.training.run_directory import RunDirectory
 
 Captured = pytest.CaptureFixture[str]
 
@@ -43,7 +43,7 @@ def runs(trained: Path, tmp_path: Path) -> Path:
 def test_the_list(runs: Path, capsys: Captured) -> None:
     other = shutil.copytree(runs / "finished", runs / ("long\n" * 30))
     (other / "summary.json").write_text(json.dumps({"test_error": None, "seconds": 2, "regression": {"r2": 0.8126}}))
-    with RunFolder(runs / "running").held():
+    with RunDirectory(runs / "running").held():
         assert main(["runs", str(runs)]) == 0
     said = capsys.readouterr().out
     assert max(map(len, said.splitlines())) <= 80
@@ -66,7 +66,7 @@ def test_what_is_cleaned(runs: Path) -> None:
     program = shutil.copytree(runs / "finished", runs / "program") / "config.toml"
     program.write_text(program.read_text().replace("mlp:64-10", "python:Net"))
     before = set(files_in(runs))
-    with RunFolder(runs / "running").held():
+    with RunDirectory(runs / "running").held():
         assert main(["runs", str(runs), "--clean", "--yes"]) == 0
     assert before - set(files_in(runs)) == going
     assert not (runs / "dead").exists()
@@ -81,6 +81,6 @@ def test_it_asks(runs: Path, monkeypatch: pytest.MonkeyPatch, typed: str, code: 
 
 
 def test_a_run_that_was_resumed_during_the_question_is_kept(runs: Path) -> None:
-    (waste,) = waste_of(read_run(runs / "dead"))
-    with RunFolder(runs / "dead").held():
+    (waste,) = find_waste(describe_run(RunDirectory(runs / "dead")))
+    with RunDirectory(runs / "dead").held():
         assert not delete(waste)

@@ -17,7 +17,7 @@ from anabranch.cli.diagnostics import checks, inspection
 from anabranch.cli.main import main
 from anabranch.errors import UsageError
 from anabranch.kernels.machine import machine
-from anabranch.training import folder
+from anabranch.training import run_directory
 from anabranch.training.config.schema import Config
 from anabranch.utils import cores, launch_info
 from anabranch.utils.cores import Allotment, least_share
@@ -81,12 +81,12 @@ def test_a_task_is_a_run_of_its_own(monkeypatch, capsys):
 
 def test_tasks_that_find_one_name_do_not_share_it(monkeypatch):
     names = iter(["a", "a", "b"])
-    monkeypatch.setattr(folder, "default_path", lambda _: Path(next(names)))
-    assert [folder.claimed_path(Config()).name for _ in range(2)] == ["a", "b"]
-    monkeypatch.setattr(folder.RunFolder, "check_free", lambda _: None)
-    folder.RunFolder(Path("a")).create(Config())
+    monkeypatch.setattr(run_directory, "default_run_path", lambda _: Path(next(names)))
+    assert [run_directory.claim_run_path(Config()).name for _ in range(2)] == ["a", "b"]
+    monkeypatch.setattr(run_directory.RunDirectory, "check_free", lambda _: None)
+    run_directory.RunDirectory(Path("a")).create(Config())
     with pytest.raises(UsageError, match="another run has just begun"):
-        folder.RunFolder(Path("a")).create(Config())
+        run_directory.RunDirectory(Path("a")).create(Config())
 
 
 @pytest.mark.slow

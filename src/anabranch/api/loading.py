@@ -1,4 +1,4 @@
-"""A finished run, read back from its folder: the RBMs that it trained, and the network that classifies."""
+"""Loads the models of a finished run: its stack of RBMs and its supervised network."""
 
 import math
 from dataclasses import dataclass
@@ -13,7 +13,8 @@ from anabranch.models import DBN
 from anabranch.models.state import load_state_tensors
 from anabranch.training.build import untried_model
 from anabranch.training.config.schema import Config
-from anabranch.training.folder import RunFolder, saved_config
+from anabranch.training.resume import load_run_config
+from anabranch.training.run_directory import RunDirectory
 from anabranch.utils.formatting import quoted
 from anabranch.utils.tensorfile import tensors_from
 
@@ -24,23 +25,23 @@ DBN_PREFIX, NETWORK_PREFIX = "dbn.", "network."  # of the names in model.safeten
 
 @dataclass(frozen=True, eq=False)
 class Trained:
-    """What a run has left behind.
+    """The settings and models of a finished run.
 
     Attributes:
-        folder: of the run.
-        config: its options, resolved.
+        folder: the run directory.
+        config: the resolved settings.
         dbn: the stack of RBMs as contrastive divergence left it, before any fine-tuning; None for another model.
         network: [batch, inputs] to logits [batch, classes], in evaluation mode; None for an unsupervised run.
     """
 
-    folder: RunFolder
+    folder: RunDirectory
     config: Config
     dbn: DBN | None
     network: nn.Module | None
 
     @property
     def inputs(self) -> int | None:
-        """Features of an example; None for a module of the user's own, which does not tell."""
+        """Number of input features, or None if a custom module does not reveal it."""
         if self.dbn is not None:
             return self.dbn.sizes[0]
         if self.pictures is not None:
@@ -50,7 +51,7 @@ class Trained:
 
     @property
     def outputs(self) -> str:
-        """What they are called."""
+        """The name of the model's outputs in messages."""
         return "codes" if self.network is None else "predictions" if self.config.model.outputs == "linear" else "logits"
 
     @property
@@ -60,12 +61,12 @@ class Trained:
 
     @property
     def _first(self) -> nn.Module | None:
-        """The lowest layer, or the whole."""
+        """The first layer of a sequential network, or else the network itself."""
         return self.network[0] if isinstance(self.network, nn.Sequential) and len(self.network) else self.network
 
 
 def pictures_of(network: nn.Module | None) -> tuple[int, ...] | None:
-    """As `Trained.pictures`."""
+    """Return the (channels, height, width) into which `network` reshapes its input rows, or None."""
     first = network[0] if isinstance(network, nn.Sequential) and len(network) else network
     if not isinstance(first, nn.Unflatten) or first.dim != 1 or min(first.unflattened_size) < 1:
         return None
@@ -73,14 +74,8 @@ def pictures_of(network: nn.Module | None) -> tuple[int, ...] | None:
 
 
 def read_trained(path: Path) -> Trained:
-    """The run in the folder `path`.
-
-    Raises:
-        UsageError: there is no run, it has not ended, or its model is a module that cannot be imported, or that a
-            Python program gave to `anabranch.fit`.
-        CheckpointError: its model is damaged, or another one than its options say.
-    """
-    folder = RunFolder(path)
+    """Load the finished run in the directory `path`."""
+    folder = RunDirectory(path)
     if not folder.config.is_file():
         raise UsageError(f"there is no run in {path} (no config.toml): give the folder that anabranch train wrote.")
     if not folder.model.is_file():
@@ -88,42 +83,34 @@ def read_trained(path: Path) -> Trained:
             f"the run in {path} has not ended (no model.safetensors): go on with it by  "
             f"anabranch train --resume {quoted(path)}"
         )
-    config = saved_config(folder)
+    config = load_run_config(folder)
     if config.model.description.kind == "object":
         raise UsageError(
             f"the model of {path} is a module that a Python program gave ({config.model.description.name}), and only "
             "that program has its code: load model.safetensors there."
         )
-    tensors = _tensors(folder)
+    tensors = tensors_from(folder.read_model(), folder.model)
     noted = folder.noted_data() if config.model.units == "potts" else None
     encoding = noted.preparation.encoding if noted and noted.preparation else ()
     model = untried_model(config.model, config.training.seed, config.training.numerics, encoding)
     if not isinstance(model, DBN):
-        return Trained(folder, config, None, _filled(model, NETWORK_PREFIX, tensors, folder))
-    dbn = _filled(model, DBN_PREFIX, tensors, folder)
-    classes = _classes(tensors)
+        return Trained(folder, config, None, _load_weights(model, NETWORK_PREFIX, tensors, folder))
+    dbn = _load_weights(model, DBN_PREFIX, tensors, folder)
+    classes = _count_classes(tensors)
     if not classes:
         return Trained(folder, config, dbn, None)
     network = dbn.classifier(classes, dropout=config.finetuning.finetune_dropout, generator=torch.Generator())
-    return Trained(folder, config, dbn, _filled(network, NETWORK_PREFIX, tensors, folder))
+    return Trained(folder, config, dbn, _load_weights(network, NETWORK_PREFIX, tensors, folder))
 
 
-def _tensors(folder: RunFolder) -> dict[str, Tensor]:
-    try:
-        content = folder.model.read_bytes()
-    except OSError as error:
-        raise CheckpointError(f"{folder.model} cannot be read: {error.strerror}; restore it from a copy.") from error
-    return tensors_from(content, folder.model)
-
-
-def _classes(tensors: dict[str, Tensor]) -> int:
-    """Outputs of the network that a DBN was fine-tuned as; 0 where it was not."""
+def _count_classes(tensors: dict[str, Tensor]) -> int:
+    """Return the number of outputs of a DBN's fine-tuned network, or 0 if it was not fine-tuned."""
     layers = {int(name.split(".")[1]): t for name, t in tensors.items() if name.startswith(NETWORK_PREFIX)}
     return len(layers[max(layers)]) if layers else 0
 
 
-def _filled(module: M, prefix: str, tensors: dict[str, Tensor], folder: RunFolder) -> M:
-    """`module` with its tensors, in evaluation mode, and without gradients."""
+def _load_weights(module: M, prefix: str, tensors: dict[str, Tensor], folder: RunDirectory) -> M:
+    """Load the tensors under `prefix` into `module`, and return it frozen and in evaluation mode."""
     own = {name.removeprefix(prefix): tensor for name, tensor in tensors.items() if name.startswith(prefix)}
     try:
         load_state_tensors(module, own)

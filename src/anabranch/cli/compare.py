@@ -46,10 +46,10 @@ from anabranch.training.config.schema import GROUP_OF, Config, RunOptions, Steps
 from anabranch.training.config.tables import stored_config, updated
 from anabranch.training.data import check_noted, load_data
 from anabranch.training.device import decided
-from anabranch.training.folder import RunFolder
 from anabranch.training.measure import ERROR
 from anabranch.training.progress import Silence, make_display
 from anabranch.training.resolve import resolve
+from anabranch.training.run_directory import RunDirectory
 from anabranch.utils.cores import cores
 from anabranch.utils.files import make_folder, write_json
 from anabranch.utils.formatting import counted, quoted
@@ -125,7 +125,7 @@ def studied(options: CompareArguments, folder: Path, console: Console, tell: Cal
     Raises:
         AnabranchError: every foreseen failure.
     """
-    RunFolder(folder).check_no_run()
+    RunDirectory(folder).check_no_run()
     terms, config = _terms(options, folder)
     dataset = load_data(config, make_display())
     if config.model.description.kind == "dbn" and not (terms.finetuning and dataset.outputs):
@@ -399,7 +399,7 @@ def _moved(before: Sequence[str], now: Sequence[str], folder: Path) -> str | Non
     noted = next(iter(sorted(folder.glob("cells/**/data.json"))), None)
     if [*before[:at], there, *before[at + 1 :]] != list(now) or noted is None:
         return None
-    run = RunFolder(noted.parent)
+    run = RunDirectory(noted.parent)
     config = updated(stored_config(run.config), {"data": {"data": there}}, str(run.config))
     check_noted(load_data(config, Silence(), run.noted_data()), run)
     return there

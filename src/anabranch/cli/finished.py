@@ -7,7 +7,7 @@ import torch
 from anabranch.api.loading import Trained
 from anabranch.errors import UsageError
 from anabranch.training.config.schema import Config
-from anabranch.training.whereabouts import is_path
+from anabranch.training.resume import is_data_path
 from anabranch.utils.cores import cores
 from anabranch.utils.formatting import quoted
 from anabranch.utils.launch_info import started_ranks
@@ -94,7 +94,7 @@ def check_spared(trained: Trained, option: str, path: Path, *beside: str, data: 
 
 def _is_of(data: str, file: Path) -> bool:
     """Whether `file` is the data set, or one of the files that are read where that is a folder."""
-    if not is_path(data):
+    if not is_data_path(data):
         return False
     source = Path(data).expanduser().resolve()
     return file == source or (source in file.parents and file.is_file() and file.suffix.lower() not in _NOT_IN_FOLDERS)

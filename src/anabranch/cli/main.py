@@ -19,6 +19,7 @@ from typing import TextIO
 
 from anabranch import __version__
 from anabranch.errors import AnabranchError, Interrupted, PeerLost, RunLost, UsageError, unknown_name
+from anabranch.experiments.failure import record_failure
 from anabranch.utils.launch import AT_ONCE, NOTHING_KEPT, Report
 from anabranch.utils.launch_info import IN_ONE_PROCESS, leave_step, on_its_own, own_rank, started_ranks, torch_ranks
 from anabranch.utils.notices import Notice
@@ -160,6 +161,7 @@ def _unforeseen(error: Exception) -> AnabranchError:
 
 def _fail(error: AnabranchError, *, agreed: bool = True) -> int:
     """Say what is wrong, once, and end all ranks unless they have `agreed` on this interruption."""
+    record_failure(error)
     rank = own_rank()
     agreed = agreed and isinstance(error, Interrupted) and error.agreed
     if rank > 0 and agreed:

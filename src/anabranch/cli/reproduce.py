@@ -21,7 +21,7 @@ from anabranch.experiments.paper import AS_EVER, Paper, Scope, World, why_unmeas
 from anabranch.experiments.results import has_whole_results, left_out, write_results
 from anabranch.experiments.runner import Course, Runner
 from anabranch.training.config.schema import Arithmetic
-from anabranch.training.folder import RunFolder
+from anabranch.training.run_directory import RunDirectory
 from anabranch.utils.cores import cores
 from anabranch.utils.files import make_folder
 from anabranch.utils.launch_info import started_ranks
@@ -92,7 +92,7 @@ def main(arguments: Sequence[str]) -> int:
     unmeasured = why_unmeasured(options.world)
     folder = Path(options.out or f"reproductions/{options.paper}{'-quick' if options.quick else ''}")
     console = Console()
-    RunFolder(folder).check_no_run()
+    RunDirectory(folder).check_no_run()
     make_folder(folder)
     scope = Scope(options.quick, options.repeats, measured=not unmeasured)
     _announce(paper, scope, unmeasured, console)

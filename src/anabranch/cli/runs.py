@@ -10,8 +10,8 @@ import tyro
 from rich.cells import cell_len, set_cell_size
 
 from anabranch.errors import UsageError
-from anabranch.training.cleaning import QUIET_MINUTES, Waste, delete, waste_of
-from anabranch.training.listing import LIKELY, Listed, began, files_in, listed, stats
+from anabranch.training.cleaning import QUIET_MINUTES, Waste, delete, find_waste
+from anabranch.training.listing import LIKELIHOOD_PREFIX, Entry, files_in, find_entries, get_start_time, stat_existing
 from anabranch.training.measure import DOUBT
 from anabranch.utils.formatting import COLUMNS, counted, digits, seconds_text, visible
 
@@ -48,7 +48,7 @@ def main(arguments: Sequence[str]) -> int:
         raise UsageError("--yes answers the question of --clean: give both, or neither.")
     if not folder.is_dir() and options.folder != Arguments.folder:
         raise UsageError(f"{folder} is no folder: name one that holds runs.")
-    entries = sorted(listed(folder), key=lambda entry: began(entry.path))
+    entries = sorted(find_entries(folder), key=lambda entry: get_start_time(entry.path))
     if not entries:
         print(visible(f"no runs in {folder}: name another folder, or begin with  anabranch train"))
     elif options.clean:
@@ -58,18 +58,18 @@ def main(arguments: Sequence[str]) -> int:
     return 0
 
 
-def _list(entries: Sequence[Listed], folder: Path) -> None:
+def _list(entries: Sequence[Entry], folder: Path) -> None:
     print(f"{'when':18}folder")
     print(_row(("data", "model", "strategy x workers"), "result", "time", "size", "state"))
     print("-" * COLUMNS)
     sizes = [_bytes(files_in(entry.path)) for entry in entries]
     for entry, size in zip(entries, sizes, strict=True):
-        when = time.strftime("%Y-%m-%d %H:%M", time.localtime(began(entry.path)))
+        when = time.strftime("%Y-%m-%d %H:%M", time.localtime(get_start_time(entry.path)))
         print(f"{when}  {_cut(str(entry.path.relative_to(folder)), COLUMNS - 18)}")
         took = "-" if entry.seconds is None else seconds_text(entry.seconds)
-        print(_row(entry.what, entry.error or "-", took, _size(size), entry.state))
-    if any(entry.error.startswith(LIKELY) for entry in entries):
-        print(f"{LIKELY}: log-likelihood in nats, higher is better; ≥ a lower bound; {DOUBT} not quotable")
+        print(_row(entry.description, entry.result or "-", took, _size(size), entry.state))
+    if any(entry.result.startswith(LIKELIHOOD_PREFIX) for entry in entries):
+        print(f"{LIKELIHOOD_PREFIX}: log-likelihood in nats, higher is better; ≥ a lower bound; {DOUBT} not quotable")
     print(f"{counted(len(entries), 'run')}, {_size(sum(sizes))}")
 
 
@@ -93,7 +93,7 @@ def _cut(text: str, width: int) -> str:
 
 
 def _bytes(files: Iterable[Path]) -> int:
-    return sum(stat.st_size for stat in stats(files))
+    return sum(stat.st_size for stat in stat_existing(files))
 
 
 def _size(count: int) -> str:
@@ -101,10 +101,10 @@ def _size(count: int) -> str:
     return next((f"{digits(count / unit)} {name}" for name, unit in units if count >= 0.9995 * unit), f"{count} B")
 
 
-def _clean(entries: Sequence[Listed], *, asking: bool) -> None:
+def _clean(entries: Sequence[Entry], *, asking: bool) -> None:
     sizes: dict[Waste, int] = {}
     for entry in entries:
-        if found := {waste: _bytes(waste.files) for waste in waste_of(entry)}:
+        if found := {waste: _bytes(waste.files) for waste in find_waste(entry)}:
             what = "run that died unsaved" if any(waste.dead for waste in found) else "checkpoints, finished"
             print(f"{_size(sum(found.values())):>7}  {what}  {_cut(str(entry.path), COLUMNS - 32)}")
             sizes |= found

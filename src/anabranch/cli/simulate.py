@@ -40,10 +40,11 @@ from anabranch.training.config.checks import check_before_launch
 from anabranch.training.config.schema import TERMS, Config
 from anabranch.training.config.tables import tables
 from anabranch.training.data import load_data
-from anabranch.training.folder import RunFolder, default_path, saved_config
 from anabranch.training.progress import make_display
 from anabranch.training.resolve import resolve
+from anabranch.training.resume import load_run_config
 from anabranch.training.run import ResolvedRun
+from anabranch.training.run_directory import RunDirectory, default_run_path
 from anabranch.utils.cores import cores
 from anabranch.utils.environment import environment
 from anabranch.utils.files import make_folder, write_json, write_text
@@ -79,13 +80,13 @@ def main(arguments: Sequence[str]) -> int:
     if is_open(checked):
         checked, counts = simulated(checked, counts, cluster, options.tasks_per_node)
     check_before_launch(checked)
-    folder = Path(checked.run.out or default_path(checked))
-    RunFolder(folder).check_no_run()
+    folder = Path(checked.run.out or default_run_path(checked))
+    RunDirectory(folder).check_no_run()
     results = ("--cluster", options.cluster, "cluster.toml"), ("--config", options.config, "options.toml")
     check_unread(folder, "simulation.json", *results)
     config = _as_begun(checked, folder)
     traced = traced_count(counts, options.trace)
-    notes = (RunFolder(path.parent).noted_data() for path in sorted(folder.glob("workers-*/data.json")))
+    notes = (RunDirectory(path.parent).noted_data() for path in sorted(folder.glob("workers-*/data.json")))
     dataset = load_data(config, make_display(), next(notes, None))
     if options.target_error is not None and not dataset.classes:
         raise UsageError(f"--target-error wants labels, but {dataset.name} has none: leave it out.")
@@ -265,10 +266,10 @@ def _conclude(rows: Sequence[Row], options: SimulateArguments, cluster: Cluster,
 
 def _as_begun(config: Config, folder: Path) -> Config:
     """`config` with what was decided when the sweep in `folder` began, if one did: its rules, and a dtype left open."""
-    runs = [RunFolder(path.parent) for path in sorted(folder.glob("workers-*/config.toml"))]
+    runs = [RunDirectory(path.parent) for path in sorted(folder.glob("workers-*/config.toml"))]
     if not runs:
         return config
-    begun = saved_config(runs[0])
+    begun = load_run_config(runs[0])
     if begun.training.steps == "plain":  # as were those of releases that knew no others
         config = config.changed(steps="plain")
     config = config.changed(rules=begun.run.rules)

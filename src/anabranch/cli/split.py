@@ -26,8 +26,8 @@ from anabranch.simulation.sweep import parse_counts
 from anabranch.simulation.trace import write_trace
 from anabranch.training.config.schema import ModelOptions
 from anabranch.training.config.sharing import check_recomputing
-from anabranch.training.folder import RunFolder
 from anabranch.training.progress import make_display
+from anabranch.training.run_directory import RunDirectory
 from anabranch.utils.files import make_folder, write_json, write_text
 from anabranch.utils.formatting import COLUMNS, counted, seconds_text, wrapped
 from anabranch.utils.output import say
@@ -86,7 +86,7 @@ def main(arguments: Sequence[str]) -> int:
     for ranks in counts:
         _check_cut(options, job, ranks)
     if options.out is not None:
-        RunFolder(Path(options.out)).check_no_run()
+        RunDirectory(Path(options.out)).check_no_run()
     found = [_step(options, job, ranks) for ranks in counts]
     choice, console = choose(job), Console()
     console.print(table([rank_row(each, found[0]) for each in found]))

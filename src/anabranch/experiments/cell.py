@@ -1,6 +1,5 @@
 """A cell of an experiment: one command of ours, with a folder of its own that says whether it was finished."""
 
-import json
 import multiprocessing
 import os
 import runpy
@@ -17,12 +16,12 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, get_args
 
-from anabranch.data import Note
-from anabranch.errors import AnabranchError, CheckpointError, DivergedError, Interrupted, UsageError
+from anabranch.errors import AnabranchError, DivergedError, Interrupted, UsageError
+from anabranch.experiments.failure import FAILURE_FILE, has_failed_with
 from anabranch.experiments.report.wanted import PAGES
 from anabranch.objectives import Precision
-from anabranch.training.folder import RunFolder, saved_config
-from anabranch.training.reading import read_record
+from anabranch.training.resume import load_run_config
+from anabranch.training.run_directory import RunDirectory, read_json, unreadable_error
 from anabranch.utils.files import make_folder, write_json
 
 # A process for each cell, forked from one that has imported everything: it begins in milliseconds, not in seconds.
@@ -47,13 +46,15 @@ class CellProcess:
     Args:
         arguments: of `anabranch`.
         said: the file for what it says on standard error; standard output is dropped.
+        failure: the file in which it records the class of the error that ends it.
     """
 
-    def __init__(self, arguments: Sequence[str], said: Path) -> None:
+    def __init__(self, arguments: Sequence[str], said: Path, failure: Path | None = None) -> None:
         _start_server()
         ours, self._alive = _context.Pipe(duplex=False)
         self._said, self._ended = said, threading.Event()
-        given = (list(arguments), dict(os.environ | ONE_CORE | {PAGES: "none"}), Path.cwd(), said.absolute(), ours)
+        environment = os.environ | ONE_CORE | {PAGES: "none", FAILURE_FILE: str(failure.absolute()) if failure else ""}
+        given = (list(arguments), environment, Path.cwd(), said.absolute(), ours)
         self._process = _context.Process(target=_run, args=given, daemon=True)
         with _without_main():
             self._process.start()
@@ -150,6 +151,8 @@ def _end_with(parent: Connection) -> None:
 RESULT = "result.json"
 SAID = "said.txt"
 SPENT = "spent.json"
+FAILURE = "failure.txt"
+_RERUN = "delete its folder to run that cell anew."
 
 
 @dataclass(frozen=True)
@@ -234,10 +237,10 @@ def dtype_begun(cell: Cell, folder: Path) -> Precision | None:
         CheckpointError: its result cannot be read.
         UsageError: its options cannot be read.
     """
-    content, run = _result(cell, folder), RunFolder(folder / cell.name / "run")
+    content, run = _result(cell, folder), RunDirectory(folder / cell.name / "run")
     if content is not None:
         return next((dtype for dtype in get_args(Precision) if dtype in content["arguments"]), None)
-    return saved_config(run).training.precision if run.config.exists() else None
+    return load_run_config(run).training.precision if run.config.exists() else None
 
 
 def start(cell: Cell, folder: Path, more: Sequence[str] = ()) -> CellProcess:
@@ -247,17 +250,19 @@ def start(cell: Cell, folder: Path, more: Sequence[str] = ()) -> CellProcess:
     """
     place = folder / cell.name
     make_folder(place)
-    run = place / "run"
-    goes_on = cell.arguments[0] == "train" and (run / "config.toml").exists()
+    (place / FAILURE).unlink(missing_ok=True)  # of an earlier attempt
+    run = RunDirectory(place / "run")
+    resumes = cell.arguments[0] == "train" and run.config.exists()
     # Resumed with all its options, so that a run with others is refused.
     more = () if cell.arguments[0] in ("split", MODULE) else more  # which read no data
-    return CellProcess([*cell.arguments, *more, "--resume" if goes_on else "--out", str(run)], place / SAID)
+    arguments = [*cell.arguments, *more, "--resume" if resumes else "--out", str(run.path)]
+    return CellProcess(arguments, place / SAID, place / FAILURE)
 
 
 def is_held(cell: Cell, folder: Path) -> bool:
-    """Whether another process trains in a run of `cell`."""
-    run = folder / cell.name / "run"
-    return any(RunFolder(path.parent).is_held() for path in (run / "config.toml", *run.glob("workers-*/config.toml")))
+    """Return whether another process is training in a run of `cell`."""
+    path = folder / cell.name / "run"
+    return any(run.is_held() for run in (RunDirectory(path), *RunDirectory.find_in_sweep(path)))
 
 
 def conclude(cell: Cell, folder: Path, code: int, said: str, seconds: float, others: float = 0.0) -> Outcome:
@@ -270,67 +275,54 @@ def conclude(cell: Cell, folder: Path, code: int, said: str, seconds: float, oth
     place = folder / cell.name
     seconds += _spent(place)
     try:
-        _check_ended(cell, code, said)
+        _check_ended(cell, code, said, diverged=has_failed_with(place / FAILURE, DivergedError))
     except AnabranchError:
         write_json(place / SPENT, seconds)
         raise
     diverged = code != 0
-    outcome = Outcome(seconds, diverged=True) if diverged else replace(_read(place / "run", seconds), others=others)
+    outcome = (
+        Outcome(seconds, diverged=True) if diverged else replace(_read_outcome(place / "run", seconds), others=others)
+    )
     write_json(place / RESULT, {"arguments": list(cell.arguments), **vars(outcome)})
     (place / SPENT).unlink(missing_ok=True)
     return outcome
 
 
-def _check_ended(cell: Cell, code: int, said: str) -> None:
+def _check_ended(cell: Cell, code: int, said: str, *, diverged: bool) -> None:
     number = code - 128 if code > 128 else -code
     if number in (signal.SIGINT, signal.SIGTERM):
         raise Interrupted(number, f"{cell.name} was stopped")
     if number == signal.SIGKILL:
         raise AnabranchError(f"{cell.name} was killed (for want of memory?): start again, with fewer --jobs.")
-    diverged = code == DivergedError.exit_code and DivergedError.remedy in said
     if code and not (diverged and cell.may_diverge):
         last = (said.strip().splitlines() or ["no message"])[-1].removeprefix("anabranch: ")
         raise AnabranchError(f"{cell.name} failed with exit code {code} ({last}): its command was {cell.command}")
 
 
 def _spent(place: Path) -> float:
-    """Seconds of the parts of a cell that were broken off before, as far as this program saw them end."""
-    path = place / SPENT
-    return float(_json(path)) if path.exists() else 0.0
+    """Return the seconds of a cell's earlier, interrupted attempts."""
+    return float(read_json(place / SPENT, _RERUN) or 0.0)
 
 
 def _result(cell: Cell, folder: Path) -> dict[str, Any] | None:
-    path = folder / cell.name / RESULT
-    try:
-        content: dict[str, Any] = json.loads(path.read_text(encoding="utf-8"))
-    except FileNotFoundError:
-        return None
-    except (OSError, ValueError) as error:
-        raise CheckpointError(f"{path} cannot be read: delete its folder to run that cell anew.") from error
+    content: dict[str, Any] | None = read_json(folder / cell.name / RESULT, _RERUN, keys=("arguments",))
     return content
 
 
-def _read(run: Path, seconds: float) -> Outcome:
-    summary, sweep, shares = run / "summary.json", run / "sweep.json", run / "shares.json"
-    if summary.exists():
-        found = _json(summary)
-        epochs = {str(found["workers"]): _epochs(run / "steps.jsonl")}
-        return Outcome(seconds, summary=found, epochs=epochs, test_examples=_test_examples([run]))
-    if shares.exists():
-        return Outcome(seconds, rows=_json(shares)["ranks"])
-    folders = sorted(run.glob("workers-*"))
-    epochs = {path.name.removeprefix("workers-"): _epochs(path / "steps.jsonl") for path in folders}
-    return Outcome(seconds, rows=_json(sweep), epochs=epochs, test_examples=_test_examples(folders))
+def _read_outcome(path: Path, seconds: float) -> Outcome:
+    """Read the results that `train`, `split` or `simulate` has written to `path`."""
+    run = RunDirectory(path)
+    if (summary := read_json(run.summary, _RERUN)) is not None:
+        epochs = {str(summary["workers"]): run.read_epochs()}
+        return Outcome(seconds, summary=summary, epochs=epochs, test_examples=_count_test_examples([run]))
+    if (shares := read_json(path / "shares.json", _RERUN)) is not None:
+        return Outcome(seconds, rows=shares["ranks"])
+    if (rows := read_json(path / "sweep.json", _RERUN)) is None:
+        raise unreadable_error(path / "sweep.json", _RERUN)
+    runs = RunDirectory.find_in_sweep(path)
+    epochs = {run.path.name.removeprefix("workers-"): run.read_epochs() for run in runs}
+    return Outcome(seconds, rows=rows, epochs=epochs, test_examples=_count_test_examples(runs))
 
 
-def _test_examples(runs: Sequence[Path]) -> int | None:
-    notes = [RunFolder(run).data for run in runs]
-    return next((Note.from_json(note.read_text("utf-8")).sketch.test_examples for note in notes if note.exists()), None)
-
-
-def _epochs(record: Path) -> list[dict[str, Any]]:
-    return [line for line in read_record(record) if line["kind"] == "epoch"]
-
-
-def _json(path: Path) -> Any:
-    return json.loads(path.read_text(encoding="utf-8"))
+def _count_test_examples(runs: Sequence[RunDirectory]) -> int | None:
+    return next((note.sketch.test_examples for run in runs if (note := run.noted_data())), None)

@@ -9,7 +9,7 @@ from rich.table import Table
 from rich.text import Text
 
 from anabranch.errors import UsageError, flag
-from anabranch.training.listing import result_text
+from anabranch.training.listing import format_result
 from anabranch.utils.formatting import counted, digits, seconds_text, visible
 
 # What the rows of a sweep are relative to, and what a reader of them has to know. Free of torch, for the report.
@@ -152,7 +152,7 @@ def learning_table(rows: Sequence[Row]) -> Table:
     for r in rows:
         layers = "  ".join(f"{value:.3f}" for value in r["layer_errors"])
         epochs = " ".join(str(value) for value in r["epochs"])
-        result.add_row(str(r["workers"]), result_text(r), layers, epochs, f"{r['seconds']:.1f}")
+        result.add_row(str(r["workers"]), format_result(r), layers, epochs, f"{r['seconds']:.1f}")
     return result
 
 

@@ -1,6 +1,5 @@
-"""A run's folder, read for its page: options, results, the course of its tasks. What it lacks is None or empty."""
+"""The content of a run directory, arranged for its report. Missing files give None or empty values."""
 
-import json
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -10,9 +9,9 @@ import numpy as np
 from numpy.typing import NDArray
 from safetensors import SafetensorError, safe_open
 
-from anabranch.errors import UsageError
-from anabranch.training.reading import damaged, read_record
-from anabranch.utils.toml import read_tables
+from anabranch.training.run_directory import RunDirectory, unreadable_error
+from anabranch.training.run_directory import read_json as read_json
+from anabranch.training.run_directory import read_toml as read_toml
 
 Json = dict[str, Any]
 BINS = 100  # points of a curve of steps
@@ -77,35 +76,34 @@ def held_out(runs: Sequence[Run]) -> str:
 
 
 def is_run(folder: Path) -> bool:
-    """Whether there is a run in `folder`."""
-    return (folder / "config.toml").is_file()
+    """Call `RunDirectory.is_run`."""
+    return RunDirectory(folder).is_run()
 
 
 def read_run(folder: Path, name: str = "", *, steps: bool = True) -> Run:
-    """Read the run in `folder`, however far it got; without its `steps` it is read faster.
-
-    Raises:
-        CheckpointError: a file is damaged.
-    """
-    epochs, losses, traffic = _by_kind(folder / "steps.jsonl", steps=steps)
+    """Read a finished or unfinished run. It is faster without the losses of its `steps`."""
+    directory = RunDirectory(folder)
+    epochs, losses, traffic = _group_record(directory, steps=steps)
     return Run(
         folder,
         name or folder.resolve().name,
-        read_toml(folder / "config.toml"),
-        read_json(folder / "summary.json"),
+        directory.read_config_tables(),
+        read_json(directory.summary),
         epochs,
         {task: binned(values) for task, values in losses.items()},
         traffic,
-        read_json(folder / "environment.json"),
-        read_json(folder / "evaluation.json"),
-        read_json(folder / "simulation.json"),
+        read_json(directory.environment),
+        read_json(directory.evaluation),
+        read_json(directory.simulation),
     )
 
 
-def _by_kind(path: Path, *, steps: bool) -> tuple[list[Json], dict[str, list[float]], dict[str, Json]]:
-    """A record's lines of epochs, losses of the steps by task, and traffic by task."""
+def _group_record(
+    directory: RunDirectory, *, steps: bool
+) -> tuple[list[Json], dict[str, list[float]], dict[str, Json]]:
+    """Return the epoch lines, the step losses of each task, and the traffic line of each task."""
     epochs, losses, traffic = list[Json](), dict[str, list[float]](), dict[str, Json]()
-    for line in read_record(path, steps=steps):
+    for line in directory.read_record(steps=steps):
         if line["kind"] == "step":
             losses.setdefault(line["task"], []).append(line["loss"])
         elif line["kind"] == "epoch":
@@ -122,44 +120,12 @@ def binned(losses: Sequence[float]) -> list[tuple[float, float]]:
     return [(float(end), float(part.mean())) for end, part in zip(ends, parts, strict=True) if len(part)]
 
 
-def read_json(path: Path) -> Any:
-    """A file of JSON; None where there is none.
-
-    Raises:
-        CheckpointError: it is damaged.
-    """
-    try:
-        return json.loads(path.read_text(encoding="utf-8"))
-    except FileNotFoundError:
-        return None
-    except (OSError, ValueError) as error:
-        raise damaged(path) from error
-
-
-def read_toml(path: Path) -> Json:
-    """A file of TOML; empty where there is none.
-
-    Raises:
-        CheckpointError: it is damaged.
-    """
-    if not path.exists():
-        return {}
-    try:
-        return read_tables(path, "record")
-    except UsageError as error:
-        raise damaged(path) from error
-
-
 def read_tensors(path: Path, endings: Sequence[str] = ("",)) -> dict[str, NDArray[Any]]:
-    """The tensors of a safetensors file whose names end in one of `endings`, in order; empty where there is no file.
-
-    Raises:
-        CheckpointError: it is damaged.
-    """
+    """Return the tensors whose names end in one of `endings`, sorted by name. A missing file has none."""
     if not path.is_file():
         return {}
     try:
         with safe_open(path, "np") as file:
             return {name: file.get_tensor(name) for name in sorted(file.keys()) if name.endswith(tuple(endings))}
     except (OSError, SafetensorError) as error:
-        raise damaged(path) from error
+        raise unreadable_error(path) from error

@@ -1,0 +1,26 @@
+"""How a command tells the experiment that started it which error ended it. An exit code is too coarse for that.
+
+The experiment names a file in an environment variable, which MPI ranks inherit. The command line imports this module at
+start-up, so it must stay light.
+"""
+
+import os
+from contextlib import suppress
+from pathlib import Path
+
+from anabranch.errors import AnabranchError
+
+FAILURE_FILE = "ANABRANCH_FAILURE_FILE"
+"""Environment variable: the file to which each failing process appends the class name of its error."""
+
+
+def record_failure(error: AnabranchError) -> None:
+    """Record the class of `error` if an experiment has asked for it."""
+    if path := os.environ.get(FAILURE_FILE):
+        with suppress(OSError), Path(path).open("a", encoding="utf-8") as file:  # a full disk must not hide the error
+            file.write(f"{type(error).__name__}\n")
+
+
+def has_failed_with(path: Path, kind: type[AnabranchError]) -> bool:
+    """Return whether any process has recorded an error of the class `kind` in the file at `path`."""
+    return path.exists() and kind.__name__ in path.read_text(encoding="utf-8").split()

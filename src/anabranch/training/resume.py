@@ -1,0 +1,201 @@
+"""Reopening a stored run: reconciling its settings with the requested ones, and finding its data and checkpoints.
+
+`train`, `fit`, `simulate` and `compare` all resume in the same two steps. `inherit_settings` fills in the settings that
+the user left open with the values that the first start chose. `find_changed_settings` then names those that still
+differ, and the caller refuses them.
+"""
+
+import math
+import operator
+from collections.abc import Callable, Iterable, Mapping
+from pathlib import Path
+from typing import Any
+
+from anabranch.data import SOURCES
+from anabranch.errors import UsageError, flag
+from anabranch.training.checkpoint import TIME_LIMIT, find_time_limit_cut, reopen_checkpoint, set_aside_damaged
+from anabranch.training.config.model import PROGRAM, ModelDescription
+from anabranch.training.config.schema import TERMS, Config
+from anabranch.training.run_directory import RunDirectory
+from anabranch.utils.fields import Usual
+from anabranch.utils.formatting import counted
+from anabranch.utils.notices import notice
+
+_RESOLVED_AT_START = ("dtype", "products", "server")  # a run stores the value that "auto" was resolved to
+_SEARCHED_PARENTS = 4  # directories above a run in which a relative data path may start
+
+
+def load_run_config(directory: RunDirectory) -> Config:
+    """Return the settings of a stored run, with the current location of its data."""
+    if not directory.config.is_file():
+        raise UsageError(
+            f"there is no run in {directory.path} (no config.toml): give the folder of a run to {flag('resume')}."
+        )
+    return _relocate_data(directory.read_config(), directory.path)
+
+
+def inherit_settings(config: Config, stored: Config | Mapping[str, Any], names: Iterable[str]) -> Config:
+    """Return `config` with the stored `rules`, and the stored value of each of `names` that `config` leaves open.
+
+    Choosing again could give another result: a measurement can come out differently, and defaults change with releases.
+    """
+    open_names = [name for name in names if _is_open(name, config[name])]
+    return config.changed(**{name: stored[name] for name in [*open_names, "rules"]})
+
+
+def _is_open(name: str, value: Any) -> bool:
+    return value is None or isinstance(value, Usual) or (name in (*_RESOLVED_AT_START, "steps") and value == "auto")
+
+
+def find_changed_settings(
+    stored: Mapping[str, Any],
+    requested: Mapping[str, Any],
+    equivalences: Mapping[str, Callable[[Any, Any], bool]] | None = None,
+) -> list[str]:
+    """Return the names in `requested` whose values differ from the stored ones. A missing value counts as None.
+
+    Args:
+        stored: the settings of the first start.
+        requested: the settings of this start.
+        equivalences: for some names, a test of (stored value, requested value) to use in place of equality.
+    """
+    tests = equivalences or {}
+    return [name for name, value in requested.items() if not tests.get(name, operator.eq)(stored.get(name), value)]
+
+
+def resume_config(directory: RunDirectory, stored: Config, requested: Config) -> Config:
+    """Return the settings for `anabranch train --resume`: `stored`, with the resumable ones taken from `requested`."""
+    if any(str(stored[name]).startswith(PROGRAM) for name in TERMS):
+        raise UsageError(
+            f"the run in {directory.path} has parts that a Python program gave it: go on with it from there, by "
+            "anabranch.fit(..., out=..., resume=True)."
+        )
+    check_same_settings(directory, requested, stored)
+    out = requested.run.out
+    if out != stored.run.out and Path(out or "") != directory.path:
+        raise UsageError(
+            f"{flag('out')} {out} does not go with {flag('resume', directory.path)}, which goes on there: leave "
+            f"{flag('out')} out."
+        )
+    config = stored.changed(**{name: requested[name] for name, terms in TERMS.items() if terms.resumable})
+    return config.changed(data=requested.data.data, steps=stored.training.steps, out=str(directory.path))
+
+
+def check_same_settings(directory: RunDirectory, requested: Config, stored: Config | None = None) -> None:
+    """Refuse settings that would change the result of a run. `stored` is read from `directory` by default."""
+    stored = stored or directory.read_config()
+    fixed = [name for name, terms in TERMS.items() if not terms.resumable]
+    equivalences = {
+        "data": _is_same_data,
+        "model": _is_same_model,
+        **dict.fromkeys(_RESOLVED_AT_START, _is_same_or_auto),
+    }
+    old, new = ({name: config[name] for name in fixed} for config in (stored, requested))
+    for name in find_changed_settings(old, new, equivalences):
+        raise UsageError(
+            f"the run in {directory.path} has {flag(name)} {old[name]}, not {new[name]}: "
+            "a resumed run keeps its options; leave that one out, or start a new run."
+        )
+
+
+def _is_same_data(stored: Any, requested: Any) -> bool:
+    # Files can move. Their content is compared when they are loaded.
+    return stored == requested or (is_data_path(str(stored)) and is_data_path(str(requested)))
+
+
+def _is_same_model(stored: Any, requested: Any) -> bool:
+    # A plain "dbn" may be repeated, although the run has stored its layer sizes.
+    return stored == requested or ModelDescription.parse(requested).means(ModelDescription.parse(stored))
+
+
+def _is_same_or_auto(stored: Any, requested: Any) -> bool:
+    return requested in (stored, "auto")
+
+
+def check_same_workers(directory: RunDirectory, config: Config) -> None:
+    """Refuse a changed number of workers, which follows from the ranks that the launcher has started."""
+    stored, requested = directory.read_config().parallel.workers, config.parallel.workers
+    if stored != requested:
+        raise UsageError(
+            f"the run in {directory.path} has {counted(stored, 'worker')}, not {requested}: "
+            "a resumed run keeps its workers; start as many, or start a new run."
+        )
+
+
+def recover_checkpoints(directory: RunDirectory) -> None:
+    """Set aside a damaged newest checkpoint of an unfinished run, so that it resumes from the one before."""
+    if not directory.summary.exists():
+        with directory.held():
+            set_aside_damaged(directory.checkpoints)
+
+
+def update_time_limit(directory: RunDirectory, seconds: float | None) -> None:
+    """Store the time limit of a resumed run. If it has grown, reopen the first task that the old limit ended.
+
+    Later tasks are discarded, because they were trained on that task's output. Call this before any rank reads a
+    checkpoint. Every step can be repeated after a crash.
+    """
+    if not directory.config.exists():
+        return
+    stored = directory.read_config()
+    old, new = (math.inf if limit is None else limit for limit in (stored.run.max_seconds, seconds))
+    if new == old:
+        return
+    cut = find_time_limit_cut(directory.checkpoints, old)
+    if cut is None and (summary := directory.finished_summary()):
+        if new > old and any(task.get(TIME_LIMIT) for task in summary["tasks"]):
+            notice(
+                f"The run in {directory.path} cannot continue: the checkpoint at its time limit is missing or damaged. "
+                "Start a new run."
+            )
+        return
+    if cut and new < old:  # the stored limit must remain the one that made the cut
+        return
+    with directory.held():
+        if cut:
+            directory.delete_results()
+            reopen_checkpoint(cut)
+        directory.write_config(stored.changed(max_seconds=None if new == math.inf else new))
+
+
+def is_data_path(data: str) -> bool:
+    """Return whether `data` names a file or folder, rather than a built-in dataset or a Python object."""
+    return data not in SOURCES and not data.startswith(PROGRAM)
+
+
+def is_data_missing(config: Config) -> bool:
+    """Return whether the settings name a data path that does not exist."""
+    return is_data_path(config.data.data) and not _exists(Path(config.data.data))
+
+
+def check_data_exists(config: Config) -> None:
+    """Refuse a stored run whose data are no longer at the stored path."""
+    if is_data_missing(config):
+        raise UsageError(
+            f"the run's data are no longer at {config.data.data}: say where they are now, by {flag('data')} PATH."
+        )
+
+
+def _relocate_data(config: Config, run_path: Path) -> Config:
+    """Return `config` with a new data path if the stored one is missing and the data are near the run.
+
+    The stored path is tried relative to the run and its parents, and then the file name alone in and beside the run.
+    """
+    if not is_data_missing(config):
+        return config
+    data = config.data.data
+    bases = [run_path, *run_path.absolute().parents[:_SEARCHED_PARENTS]]
+    candidates = [base / data for base in bases if not Path(data).is_absolute()]
+    candidates += [base / Path(data).name for base in bases[:2]]
+    location = next(filter(_exists, candidates), None)
+    if location is None:
+        return config
+    notice(f"{data} is not there: the data of {run_path} are read from {location}.")
+    return config.changed(data=str(location))
+
+
+def _exists(path: Path) -> bool:
+    try:
+        return path.expanduser().exists()
+    except (OSError, RuntimeError):
+        return False

@@ -1,0 +1,420 @@
+"""The files of one training run: their names, how they are read and written, and the lock that guards them.
+
+    config.toml          all settings, resolved; also the file that is locked during training
+    environment.json     versions, machine and commit
+    data.json            fingerprint and preprocessing of the data
+    steps.jsonl          one line per step and per epoch (see `record.py`)
+    checkpoints/000007/  the newest checkpoints (see `checkpoint.py`)
+    summary.json         the results; present once the run has finished
+    model.safetensors    the trained model
+
+Importing this module does not import torch, so that `anabranch runs` and `anabranch report` start quickly. The methods
+that deal in a `Config` or a `Note` import them when they are called.
+"""
+
+import fcntl
+import itertools
+import json
+import os
+import re
+import shutil
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Self
+
+import tomli_w
+
+from anabranch.errors import CheckpointError, StorageError, UsageError, flag
+from anabranch.utils.files import make_folder, storage_error, write_json, write_text
+from anabranch.utils.notices import notice
+from anabranch.utils.toml import read_tables
+
+if TYPE_CHECKING:
+    from anabranch.data import Note
+    from anabranch.training.config.schema import Config
+
+_RESTORE = "restore it from a copy, or delete it, to leave out what it shows."
+_STEP_PREFIX = '{"kind": "step"'
+_CHECKPOINT_PART = r"(state\.json|(model|rank-\d+)\.safetensors)"
+_CHECKPOINT_FILE = (
+    rf"checkpoints/(\d{{6,}}(\.damaged)?|\.\d{{6,}}\.partial)/({_CHECKPOINT_PART}|\.{_CHECKPOINT_PART}\.partial)"
+)
+_STARTUP_FILE = (
+    r"config\.toml|environment\.json|data\.json|steps\.jsonl|report\.html"
+    r"|tensorboard/(.+/)?events\.out\.tfevents\.[^/]+"
+)
+
+
+@dataclass(frozen=True)
+class RunDirectory:
+    """The directory of one run, which need not exist yet."""
+
+    path: Path
+
+    @property
+    def config(self) -> Path:
+        """The resolved settings."""
+        return self.path / "config.toml"
+
+    @property
+    def environment(self) -> Path:
+        """Versions, machine and commit."""
+        return self.path / "environment.json"
+
+    @property
+    def data(self) -> Path:
+        """Fingerprint and preprocessing of the data."""
+        return self.path / "data.json"
+
+    @property
+    def cluster(self) -> Path:
+        """The simulated cluster, if `fit` was given one."""
+        return self.path / "cluster.toml"
+
+    @property
+    def steps(self) -> Path:
+        """The record of steps and epochs."""
+        return self.path / "steps.jsonl"
+
+    @property
+    def events(self) -> Path:
+        """The folder of TensorBoard event files."""
+        return self.path / "tensorboard"
+
+    @property
+    def checkpoints(self) -> Path:
+        """The folder of checkpoints."""
+        return self.path / "checkpoints"
+
+    @property
+    def summary(self) -> Path:
+        """The results."""
+        return self.path / "summary.json"
+
+    @property
+    def model(self) -> Path:
+        """The trained model."""
+        return self.path / "model.safetensors"
+
+    @property
+    def evaluation(self) -> Path:
+        """Metrics and mistakes on the held-out data."""
+        return self.path / "evaluation.json"
+
+    @property
+    def pictures(self) -> Path:
+        """Images for the report."""
+        return self.path / "pictures.safetensors"
+
+    @property
+    def report(self) -> Path:
+        """The HTML report."""
+        return self.path / "report.html"
+
+    @property
+    def simulation(self) -> Path:
+        """Virtual-time measurements, if the run is part of a sweep."""
+        return self.path / "simulation.json"
+
+    @property
+    def own(self) -> tuple[Path, ...]:
+        """Every file and folder that a run can write. Commands on a finished run must not replace them."""
+        files = (self.config, self.steps, self.summary, self.model, self.environment, self.data, self.cluster)
+        return (*files, self.events, self.checkpoints, self.evaluation, self.pictures, self.report, self.simulation)
+
+    @classmethod
+    def find_in_sweep(cls, sweep: Path) -> list[Self]:
+        """Return the runs that a sweep over worker counts has started, sorted by name."""
+        return [run for path in sorted(sweep.glob("workers-*")) if (run := cls(path)).config.is_file()]
+
+    def is_run(self) -> bool:
+        """Return whether the directory holds a run. A `config.toml` alone could belong to any program."""
+        return sum(os.access(path, os.F_OK) for path in (self.config, self.environment, self.steps)) >= 2
+
+    def is_checkpoint_file(self, path: Path) -> bool:
+        """Return whether `path` is a file of a complete, partial or damaged checkpoint."""
+        return self._matches(_CHECKPOINT_FILE, path)
+
+    def is_startup_file(self, path: Path) -> bool:
+        """Return whether `path` is one of the files that a run writes before its first checkpoint."""
+        return self._matches(_STARTUP_FILE, path)
+
+    def _matches(self, pattern: str, path: Path) -> bool:
+        return bool(re.fullmatch(pattern, str(path.relative_to(self.path)))) and not path.is_symlink()
+
+    # Reading
+
+    def read_config(self) -> "Config":
+        """Return the stored settings, validated and with defaults for those that an older release did not store."""
+        from anabranch.training.config.tables import stored_config
+
+        return stored_config(self.config)
+
+    def read_config_tables(self) -> dict[str, Any]:
+        """Return the stored settings as unvalidated TOML tables, without importing torch."""
+        if not self.config.exists():
+            raise unreadable_error(self.config)
+        return read_toml(self.config)
+
+    def finished_summary(self) -> dict[str, Any] | None:
+        """Return the results, or None if the run has not finished."""
+        remedy = "delete it to compute it anew."
+        summary: dict[str, Any] | None = read_json(self.summary, remedy, keys=("tasks", "test_error", "seconds"))
+        return summary
+
+    def noted_data(self) -> "Note | None":
+        """Return the fingerprint and preprocessing of the data, or None if the run has not stored them."""
+        from anabranch.data import Note
+
+        try:
+            return Note.from_json(self.data.read_text(encoding="utf-8"))
+        except FileNotFoundError:
+            return None
+        except (OSError, ValueError) as error:
+            raise unreadable_error(self.data, "delete it to take the data as they are.") from error
+
+    def read_record(self, *, steps: bool = False) -> Iterator[dict[str, Any]]:
+        """Yield the lines of `steps.jsonl`, as the function `read_record` does."""
+        return read_record(self.steps, steps=steps)
+
+    def read_epochs(self) -> list[dict[str, Any]]:
+        """Return the epoch lines of all tasks, in order."""
+        return [line for line in self.read_record() if line["kind"] == "epoch"]
+
+    def read_model(self) -> bytes:
+        """Return the trained model in safetensors format."""
+        try:
+            return self.model.read_bytes()
+        except OSError as error:
+            raise CheckpointError(f"{self.model} cannot be read: {error.strerror}; restore it from a copy.") from error
+
+    def find_newest_model(self) -> Path | None:
+        """Return the model file of the newest checkpoint, or else the trained model, or None if neither exists."""
+        checkpointed = [checkpoint / self.model.name for checkpoint in list_checkpoints(self.checkpoints)[-1:]]
+        return next((path for path in (*checkpointed, self.model) if path.is_file()), None)
+
+    # Writing
+
+    def create(self, config: "Config", *, overwrite: bool = False) -> None:
+        """Create the directory with `config.toml` and `environment.json`. If several processes try, one succeeds.
+
+        With `overwrite`, the files of an existing run are deleted first, and other files are kept.
+        """
+        from anabranch.utils.environment import environment
+
+        if overwrite:
+            self._clear()
+        else:
+            self.check_free()
+        make_folder(self.path)
+        try:
+            self.config.touch(exist_ok=False)
+        except FileExistsError:
+            raise UsageError(f"another run has just begun in {self.path}: give each its own {flag('out')}.") from None
+        except OSError as error:
+            raise storage_error(self.config, error) from error
+        try:
+            self.write_config(config)
+        except StorageError:
+            self.config.unlink()
+            raise
+        write_json(self.environment, environment())
+
+    def write_config(self, config: "Config") -> None:
+        """Store the settings."""
+        from anabranch.training.config.tables import tables
+
+        write_text(self.config, tomli_w.dumps(tables(config)))
+
+    def note_data(self, note: "Note") -> None:
+        """Store the fingerprint and preprocessing of the data."""
+        write_text(self.data, note.as_json())
+
+    def write_summary(self, summary: dict[str, Any]) -> None:
+        """Store the results, which marks the run as finished."""
+        write_json(self.summary, summary)
+
+    def delete_results(self) -> None:
+        """Delete the summary and the files derived from it, so that the run counts as unfinished."""
+        for path in (self.summary, self.evaluation, self.report):
+            try:
+                path.unlink(missing_ok=True)
+            except OSError as error:
+                raise storage_error(path, error) from error
+
+    def _clear(self) -> None:
+        # The cluster description is kept because the new run may read it.
+        existing = [path for path in self.own if path.exists() and path != self.cluster]
+        if not existing:
+            return
+        if not (self.config.exists() and self.environment.exists()):
+            raise UsageError(f"{existing[0]} is not of a run, and is not overwritten: choose another {flag('out')}.")
+        with self.held():
+            for path in reversed(existing):
+                if path.is_dir() and not path.is_symlink():
+                    shutil.rmtree(path)
+                else:
+                    path.unlink()
+        if remaining := sorted(path.name for path in self.path.glob("[!.]*")):
+            notice(f"{self.path} keeps what the new run does not write: {', '.join(remaining)}.")
+
+    def check_free(self) -> None:
+        """Refuse a non-empty directory for a new run. Call this before loading data, which can take long."""
+        if self.path.exists() and (not self.path.is_dir() or any(self.path.iterdir())):
+            raise UsageError(
+                f"{self.path} exists and is not empty: choose another {flag('out')}, or go on with it by "
+                f"{flag('resume', self.path)}."
+            )
+
+    def check_no_run(self) -> None:
+        """Refuse a file, or the directory of a training run, as the output directory of another command."""
+        if self.path.exists() and not self.path.is_dir():
+            raise UsageError(f"{self.path} is no folder, and the results want one: give another {flag('out')}.")
+        if self.config.exists():
+            raise UsageError(f"{self.path} holds a run of anabranch train: give another {flag('out')}.")
+
+    # Locking
+
+    @contextmanager
+    def held(self) -> Iterator[None]:
+        """Hold the exclusive training lock. The operating system releases it if this process dies."""
+        with self.config.open("r+b") as file:
+            try:
+                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except BlockingIOError as error:
+                raise UsageError(
+                    f"another process is training in {self.path}: wait for it, or stop it before you resume its run."
+                ) from error
+            except OSError:
+                pass  # a network file system without locks
+            yield
+
+    @contextmanager
+    def try_shared_lock(self) -> Iterator[bool | None]:
+        """Try to keep training out of the directory. This needs no write permission.
+
+        Yields:
+            True on success, False if a process is training here, and None if the file cannot be locked at all.
+        """
+        with ExitStack() as stack:
+            acquired: bool | None = True
+            try:
+                fcntl.flock(stack.enter_context(self.config.open("rb")), fcntl.LOCK_SH | fcntl.LOCK_NB)
+            except OSError as error:
+                acquired = False if isinstance(error, BlockingIOError) else None
+            yield acquired
+
+    def is_held(self) -> bool:
+        """Return whether a process is training here."""
+        with self.try_shared_lock() as acquired:
+            return acquired is False
+
+    # Deprecated: call the functions in `resume.py`.
+
+    def check_same(self, config: "Config") -> None:
+        """Call `check_same_settings`."""
+        from anabranch.training.resume import check_same_settings
+
+        check_same_settings(self, config)
+
+    def check_workers(self, config: "Config") -> None:
+        """Call `check_same_workers`."""
+        from anabranch.training.resume import check_same_workers
+
+        check_same_workers(self, config)
+
+    def recover(self) -> None:
+        """Call `recover_checkpoints`."""
+        from anabranch.training.resume import recover_checkpoints
+
+        recover_checkpoints(self)
+
+    def update_time_limit(self, seconds: float | None) -> None:
+        """Call `update_time_limit`."""
+        from anabranch.training.resume import update_time_limit
+
+        update_time_limit(self, seconds)
+
+
+def default_run_path(config: "Config") -> Path:
+    """Return `runs/DATA-MODEL-DATE`, with a number appended if that path exists."""
+    data = Path(config.data.data).stem
+    model = config.model.model.replace(":", "-").replace("/", "-")
+    base = f"{data}-{model}-{time.strftime('%Y%m%d-%H%M%S')}"
+    paths = (Path("runs") / (base + (f"-{n}" if n else "")) for n in itertools.count())
+    return next(path for path in paths if not os.path.lexists(path))
+
+
+def claim_run_path(config: "Config") -> Path:
+    """Create a directory at the default path atomically: the tasks of a job array can all start in the same second."""
+    while True:
+        make_folder((path := default_run_path(config)).parent)
+        try:
+            path.mkdir()
+        except FileExistsError:
+            continue
+        except OSError as error:
+            raise storage_error(path, error) from error
+        return path
+
+
+def list_checkpoints(folder: Path) -> list[Path]:
+    """Return the complete checkpoints in `folder`, oldest first. A user's copy, such as "000007 old", is ignored."""
+    candidates = folder.glob("[0-9]*") if folder.is_dir() else []
+    return sorted(path for path in candidates if path.name.isdecimal() and path.is_dir())
+
+
+def read_record(path: Path, *, steps: bool = False) -> Iterator[dict[str, Any]]:
+    """Yield the epoch and traffic lines of a `steps.jsonl`, and with `steps` the far more numerous step lines too.
+
+    A half-written last line is skipped, and a missing file has no lines.
+    """
+    if not path.is_file():
+        return
+    with path.open(encoding="utf-8") as lines:
+        for text in lines:
+            if not text.endswith("\n"):
+                return
+            if steps or not text.startswith(_STEP_PREFIX):
+                try:
+                    line = json.loads(text)
+                except ValueError as error:
+                    raise unreadable_error(path) from error
+                yield line
+
+
+def read_json(path: Path, remedy: str = _RESTORE, *, keys: tuple[str, ...] | None = None) -> Any:
+    """Return the content of a stored JSON file, or None if it does not exist.
+
+    Args:
+        path: the file.
+        remedy: the advice in the `CheckpointError` that a damaged file raises.
+        keys: if given, the file counts as damaged unless it holds an object with these keys.
+    """
+    try:
+        content = json.loads(path.read_text(encoding="utf-8"))
+    except FileNotFoundError:
+        return None
+    except (OSError, ValueError) as error:
+        raise unreadable_error(path, remedy) from error
+    if keys is not None and not (isinstance(content, dict) and content.keys() >= set(keys)):
+        raise unreadable_error(path, remedy)
+    return content
+
+
+def read_toml(path: Path) -> dict[str, Any]:
+    """Return the tables of a stored TOML file, or an empty dict if it does not exist."""
+    if not path.exists():
+        return {}
+    try:
+        return read_tables(path, "record")
+    except UsageError as error:
+        raise unreadable_error(path) from error
+
+
+def unreadable_error(path: Path, remedy: str = _RESTORE) -> CheckpointError:
+    """Return the error for a stored file that is damaged."""
+    return CheckpointError(f"{path} cannot be read: {remedy}")
