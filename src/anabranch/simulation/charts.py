@@ -18,7 +18,7 @@ ACTIVITIES = ("computing", "communicating", "waiting")
 
 def epoch_time_chart(rows: Sequence[Row]) -> ChartSpec:
     """Describe the virtual seconds per epoch."""
-    y = Axis("virtual time", log=_is_wide(rows), from_zero=True, suffix=" s")
+    y = Axis("virtual seconds", log=_is_wide(rows), from_zero=True, suffix=" s")
     return _column_chart("epoch-time", "time per epoch", rows, "seconds_per_epoch", y)
 
 
