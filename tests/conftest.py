@@ -1,5 +1,6 @@
 """What all tests share: one thread, so that results have the same bits everywhere; no verdict by the clock, no page."""
 
+import gc
 import os
 import signal
 import sys
@@ -16,7 +17,12 @@ os.environ["OPENBLAS_NUM_THREADS"] = "1"
 os.environ["GOMP_SPINCOUNT"] = "1000"
 # Else each process that a test starts compiles our files anew.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
+sys.dont_write_bytecode = False
+# As the command does. With Python's default, the collector scans the objects of torch and Numba again and again.
+gc.set_threshold(50_000)
+sys.path.insert(0, str(Path(__file__).parent / "support"))
 
+import shortcuts
 import torch
 from hypothesis import settings
 
@@ -26,7 +32,8 @@ if TYPE_CHECKING:
 
 # A page of five megabytes at the end of each of some hundred runs; the tests of the report ask for theirs.
 os.environ["ANABRANCH_PAGES"] = "none"
-sys.path.insert(0, str(Path(__file__).parent / "support"))
+shortcuts.skip_fsync()
+shortcuts.cache_parsers()
 torch.set_num_threads(1)
 # A shell that starts the suite in the background has it ignore Ctrl-C, and so all processes that the tests start.
 signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -47,6 +54,13 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             fixtures = set(item.fixturenames) - (item.callspec.params.keys() if hasattr(item, "callspec") else set())
             by_fixture = next((tier for name, tier in TIER_OF_FIXTURE.items() if name in fixtures), "fast")
             item.add_marker(TIER_OF_FOLDER.get(item.path.parent.name, by_fixture))
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _freeze_survivors() -> None:
+    """Hide modules and collected tests from the garbage collector, and from `spread`, which lists all objects."""
+    gc.collect()
+    gc.freeze()
 
 
 @pytest.fixture(autouse=True)

@@ -5,7 +5,6 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
-from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -44,13 +43,11 @@ def write_slow_cluster(folder: Path) -> None:
 
 
 def train(data: str, out: Path, *options: str) -> int:
-    with patch("os.fsync"):  # it takes most of the time of a tiny run
-        return main(["train", "--data", data, *TINY, *options, "--out", str(out)])
+    return main(["train", "--data", data, *TINY, *options, "--out", str(out)])
 
 
 def resume(folder: Path, *options: str) -> int:
-    with patch("os.fsync"):  # as above
-        return main(["train", "--resume", str(folder), *options])
+    return main(["train", "--resume", str(folder), *options])
 
 
 def summary(folder: Path) -> dict[str, Any]:

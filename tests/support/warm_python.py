@@ -70,6 +70,7 @@ def _write(program: Path, text: str) -> None:
 
 def wait(place: str) -> dict[str, Any] | None:
     """Serve until standard input is closed; in a child: what it is to run."""
+    import shortcuts
     import torch
 
     drawn = torch.get_rng_state()
@@ -78,6 +79,7 @@ def wait(place: str) -> dict[str, Any] | None:
 
     from anabranch.cli import preloaded  # noqa: F401
 
+    shortcuts.prepare_for_forking()
     torch.set_rng_state(drawn)
     server = socket.socket(socket.AF_UNIX)
     server.bind(place)

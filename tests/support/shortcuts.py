@@ -1,0 +1,54 @@
+"""Remove fixed costs outside Anabranch that thousands of tiny runs would each pay.
+
+They apply to pytest's process and to the warm Python. Tests that start a plain Python run without them.
+"""
+
+import functools
+import inspect
+import os
+from typing import Any
+
+from tyro import _docstrings
+from tyro._parsers import ParserSpecification
+
+
+def skip_fsync() -> None:
+    """Do not wait for the disk, which takes most of the time of a tiny run. No test cuts the power."""
+    os.fsync = lambda _file: None
+
+
+def cache_parsers() -> None:
+    """Make tyro reuse the parser of an option group with the same defaults. It still parses every command line.
+
+    Building the parser of `train` takes several times as long as a tiny run.
+    """
+    build = ParserSpecification.from_callable_or_type
+    signature = inspect.signature(build)
+    parsers: dict[tuple[Any, ...], ParserSpecification] = {}
+
+    def build_once(*args: Any, **kwargs: Any) -> ParserSpecification:
+        arguments = signature.bind(*args, **kwargs).arguments
+        key = tuple(_cache_key(name, value) for name, value in arguments.items())
+        if key not in parsers:
+            parsers[key] = build(*args, **kwargs)
+        return parsers[key]
+
+    ParserSpecification.from_callable_or_type = staticmethod(build_once)
+    _docstrings.get_field_docstring = functools.cache(_docstrings.get_field_docstring)
+
+
+def _cache_key(name: str, value: Any) -> Any:
+    if name == "default_instance":
+        return repr(value)  # not the value: 1, 1.0 and True are equal, but are different defaults
+    if name == "description" and callable(value):
+        return value()
+    return frozenset(value) if isinstance(value, set) else value
+
+
+def prepare_for_forking() -> None:
+    """Apply both shortcuts and fill the parser cache, which forked processes inherit."""
+    from anabranch.cli.options import TrainArguments, parse
+
+    skip_fsync()
+    cache_parsers()
+    parse([], "anabranch train", "", TrainArguments)
