@@ -12,7 +12,7 @@ import torch
 
 from anabranch.api.selection import Part, Selection, other_part, own_part
 from anabranch.data import TODAY, Examples, Note, Rules, Scale, load, load_unscaled, sketch, watched
-from anabranch.data.former import former_scaling
+from anabranch.data.legacy.arrays import fit_legacy_scaling
 from anabranch.errors import DataError, UsageError
 from anabranch.training.config.schema import Config
 from anabranch.training.config.tables import updated
@@ -158,7 +158,7 @@ def test_a_run_keeps_the_scaling_of_release_0_1_0(tmp_path: Path) -> None:
     whole = Examples(torch.from_numpy(bits))
     division = load_unscaled(run.data.data, seed=3, test_fraction=0.2, rules=1)
     assert division.test is not None
-    then = former_scaling(whole)
+    then = fit_legacy_scaling(whole)
     noted = Note(sketch(then.apply(division.train), then.apply(division.test), division.classes))
     assert values(own_part(run, "train")).max() == 1
     assert values(own_part(run, "train", noted=noted)).max() == np.float32(1 / 255)

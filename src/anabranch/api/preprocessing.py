@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 
 from anabranch.data import Division, Note, Preparation, Scale, Scaling, fit, load_unscaled, sketch
-from anabranch.data.former import former_scaling
+from anabranch.data.legacy.arrays import fit_legacy_scaling
 from anabranch.data.ranges import ranges
 from anabranch.data.scaling import affine
 from anabranch.errors import UsageError, flag
@@ -57,8 +57,8 @@ def learnt(config: Config, noted: Note | None, own: Division | None = None) -> P
         return noted.preparation
     scaling = fit(config.data.scale, own.train, own.kind)
     if noted is not None:
-        former = former_scaling(own.train)
-        scaling = former if _difference(own, scaling, noted) and not _difference(own, former, noted) else scaling
+        legacy = fit_legacy_scaling(own.train)
+        scaling = legacy if _difference(own, scaling, noted) and not _difference(own, legacy, noted) else scaling
         _check_same(own, scaling, noted)
     if scaling.span is None:
         scaling = Scaling(scaling.scale, scaling.shift, ranges(own.train).span, scaling.says)

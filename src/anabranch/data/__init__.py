@@ -9,6 +9,7 @@ from anabranch.data.dataset import Dataset
 from anabranch.data.division import Division, watched
 from anabranch.data.examples import Examples, in_memory
 from anabranch.data.formats.catalogue import FORMATS
+from anabranch.data.legacy.rules import TODAY, Rules
 from anabranch.data.preparation import Note, Preparation
 from anabranch.data.program.in_memory import Source, as_dataset
 from anabranch.data.program.loader import from_torch
@@ -22,7 +23,7 @@ from anabranch.data.sharding import (
     steps_per_epoch,
 )
 from anabranch.data.sketch import Sketch, sketch
-from anabranch.data.sources import SOURCES, TODAY, Rules, load, load_unscaled
+from anabranch.data.sources import SOURCES, load, load_unscaled
 
 __all__ = [
     "FORMATS",

@@ -1,4 +1,4 @@
-"""From what a reader found to a data set: checked, divided into parts, scaled."""
+"""The steps from the examples of a source to a `Dataset`: checking, splitting, encoding and scaling."""
 
 from collections.abc import Callable
 from dataclasses import dataclass, replace
@@ -8,15 +8,16 @@ import torch
 from torch import Tensor
 
 from anabranch.data.checks import check_part
+from anabranch.data.config import DataConfig
 from anabranch.data.dataset import Dataset
-from anabranch.data.encoding import Encoding, described, encoded, fit_encoding
+from anabranch.data.encoding import Encoding, Words, described, encoded, fit_encoding
 from anabranch.data.examples import Examples, IdType
 from anabranch.data.labels import check_classes, check_number, named, numbers
 from anabranch.data.lazy.lazy_dataset import Asked
 from anabranch.data.parts import Parts
 from anabranch.data.preparation import Preparation
 from anabranch.data.ranges import Kind
-from anabranch.data.scaling import Binary, Scale, Scaling, check_unscaled, fit, keep_ids
+from anabranch.data.scaling import Scale, Scaling, check_unscaled, fit, keep_ids
 from anabranch.data.tensors import ImageShape, indices
 from anabranch.errors import DataError, UsageError, flag
 from anabranch.seeding import generator
@@ -41,11 +42,11 @@ class Division:
         classes: 0 without labels.
         image_shape: (height, width) in pixels where a row is an image.
         class_names: what the source calls the classes, one name each.
-        kind: as of `Parts`.
-        notes: as of `Parts`.
-        shape: as of `Parts`.
-        columns: as of `Parts`.
-        label_column: as of `Parts`.
+        kind: what `fit` takes the examples for when it chooses a scaling.
+        notes: messages about unused content and about decisions made for the user.
+        shape: of an example, if it is an image.
+        columns: names of the features, if they have names.
+        label_column: name of the label column, if it has one.
         encoding: that was applied.
         targets: the scaling that the labels of a regression have got.
     """
@@ -91,139 +92,114 @@ It returns None if the module takes them as magnitudes.
 
 
 def assemble(
-    name: str,
-    parts: Parts,
-    *,
-    seed: int,
-    test_fraction: float,
-    scale: Scale,
-    classes: int | None = None,
-    validation_fraction: float = 0.0,
-    regression: bool = False,
-    dtype: torch.dtype = torch.float32,
-    subsample: float = 1.0,
-    categorical: bool = False,
-    binarise: Binary | None = None,
-    pool: Pool | None = None,
-    find_ids: FindIds | None = None,
+    name: str, parts: Parts, config: DataConfig, *, pool: Pool | None = None, find_ids: FindIds | None = None
 ) -> Dataset:
-    """The data set that these parts make; see `load` for the options.
-
-    Raises:
-        DataError: the parts are damaged or do not fit together, or their labels number no classes.
-        UsageError: an option is wrong.
-    """
-    found = divide(
-        name,
-        parts,
-        seed=seed,
-        test_fraction=test_fraction,
-        classes=classes,
-        validation_fraction=validation_fraction,
-        subsample=subsample,
-        categorical=categorical,
+    """Split, encode and scale the examples of a source."""
+    division = divide(name, parts, config)
+    if config.classes is None and not config.regression:
+        check_number(division.classes, len(parts.train) + len(parts.test or ()), division.classes - 1, name)
+    dtype = division.train.features.dtype
+    stored = dtype if division.encoding else parts.stored or dtype
+    ids = find_ids(division.train, division.shape, stored) if find_ids else None
+    division, scaling = _fit_scaling(division, config, ids, pool)
+    held_out = division.test if division.validation is None else division.validation
+    assert held_out is not None  # for the type checker: a test fraction was given
+    train, test = scaling.apply(division.train, config.dtype), scaling.apply(held_out, config.dtype)
+    preparation = Preparation(
+        scaling,
+        class_names=division.class_names,
+        says=_summarize(division, held_out, scaling),
+        notes=division.notes,
+        columns=division.columns,
+        kind=division.kind,
+        label_column=division.label_column,
+        encoding=division.encoding,
+        targets=division.targets,
+        shape=division.shape if ids else None,
     )
-    if classes is None and not regression:
-        check_number(found.classes, len(parts.train) + len(parts.test or ()), found.classes - 1, name)
-    stored = found.train.features.dtype if found.encoding else parts.stored or found.train.features.dtype
-    ids = find_ids(found.train, found.shape, stored) if find_ids else None
+    return Dataset(name, train, test, division.classes, division.image_shape, preparation, division.shape)
+
+
+def _fit_scaling(
+    division: Division, config: DataConfig, ids: IdType | None, pool: Pool | None
+) -> tuple[Division, Scaling]:
+    """Fit the scaling of the features. Pooling and ids also change the division."""
+    scale, binarise = config.scale, config.binarise
     if scale not in ("auto", "none") or binarise:
         check_unscaled(ids, flag("binarise", binarise) if binarise else flag("scale", scale))
     scale = "none" if ids else scale
     if binarise and scale == "standard":
         notice("binary values are made of values in [0, 1]: the scale is minmax, not standard.")
         scale = "minmax"
-    found, scaling = pool(found, scale) if pool else (found, fit(scale, found.train, found.kind))
+    division, scaling = pool(division, scale) if pool else (division, fit(scale, division.train, division.kind))
     if ids:
-        scaling, found = keep_ids(ids), replace(found, image_shape=None)
+        scaling, division = keep_ids(ids), replace(division, image_shape=None)
     if binarise:
         scaling = replace(scaling, binary=binarise, says=f"{scaling.says}, made binary ({binarise})")
-    held_out = found.test if found.validation is None else found.validation
-    assert held_out is not None  # for the type checker: a test fraction was given
-    train, test = scaling.apply(found.train, dtype), scaling.apply(held_out, dtype)
-    line = _line(found, held_out, scaling)
-    called = found.columns, found.kind, found.label_column, found.encoding, found.targets
-    preparation = Preparation(scaling, found.class_names, line, found.notes, *called, found.shape if ids else None)
-    return Dataset(name, train, test, found.classes, found.image_shape, preparation, found.shape)
+    return division, scaling
 
 
-def _line(found: Division, held_out: Examples, scaling: Scaling) -> str:
-    """What was read, for example "1,437 + 360 examples of 64 features, 0 to 16 scaled to [0, 1]; 10 classes, …"."""
-    pixels = None if scaling.ids else found.image_shape or found.shape
-    size = f"{' x '.join(map(str, pixels))} pixels" if pixels else counted(found.train.width, "feature")
-    targets = "no labels" if found.train.labels is None else "numbers as targets"
-    if found.targets and found.targets.span:
-        name = f"'{found.label_column}'" if found.label_column else "numbers"
-        targets = f"a regression on {name}, {found.targets.span[0]:.6g} to {found.targets.span[1]:.6g}"
+def _summarize(division: Division, held_out: Examples, scaling: Scaling) -> str:
+    """Describe the data in a line: "1,437 + 360 examples of 64 features, 0 to 16 scaled to [0, 1]; 10 classes, …"."""
+    pixels = None if scaling.ids else division.image_shape or division.shape
+    size = f"{' x '.join(map(str, pixels))} pixels" if pixels else counted(division.train.width, "feature")
+    targets = "no labels" if division.train.labels is None else "numbers as targets"
+    if division.targets and division.targets.span:
+        name = f"'{division.label_column}'" if division.label_column else "numbers"
+        targets = f"a regression on {name}, {division.targets.span[0]:.6g} to {division.targets.span[1]:.6g}"
     return (
-        f"{len(found.train):,} + {len(held_out):,} examples of {size}, {scaling.says}; "
-        f"{named(found.class_names) if found.class_names else targets}"
+        f"{len(division.train):,} + {len(held_out):,} examples of {size}, {scaling.says}; "
+        f"{named(division.class_names) if division.class_names else targets}"
     )
 
 
-def divide(
-    name: str,
-    parts: Parts,
-    *,
-    seed: int,
-    test_fraction: float | None,
-    classes: int | None = None,
-    validation_fraction: float = 0.0,
-    subsample: float = 1.0,
-    categorical: bool = False,
-    known: Preparation | None = None,
-) -> Division:
-    """These parts, checked; where they have no test part, `test_fraction` of them is held out, or none for None.
+def divide(name: str, parts: Parts, config: DataConfig, known: Preparation | None = None) -> Division:
+    """Check, split and encode the examples of a source.
 
-    Words, gaps and targets are treated as a run has them `known`, or else as suits the training part.
-
-    Raises:
-        DataError, UsageError: as `assemble`.
+    The encoding and the scaling of regression targets are those of a run if they are `known`. Otherwise they are fitted
+    to the training examples.
     """
-    count = _classes(parts, classes, name)
-    filled = parts.train if parts.words is None else replace(parts.train, features=parts.train.features.nan_to_num())
-    check_part(filled, count, name if parts.test is None else f"the training part of {name}")
+    classes = _count_classes(parts, config.classes, name)
+    _check_parts(parts, classes, name)
     train, test, validation = parts.train, parts.test, None
-    if test is not None:
-        check_part(
-            test if parts.words is None else replace(test, features=test.features.nan_to_num()),
-            count,
-            f"the test part of {name}",
-        )
-        _check_both(train, test, name)
-    elif test_fraction is not None:
-        train, test = split(train, seed, test_fraction)
-    train = _subsampled(train, subsample, seed)
-    if validation_fraction:
-        train, validation = split(train, seed, validation_fraction, _VALIDATION_STREAM)
-    names = parts.class_names or numbers(0, count)
-    found = Division(
-        name,
-        train,
-        test,
-        validation,
-        count,
-        parts.image_shape,
-        names,
-        parts.kind,
-        parts.notes,
-        parts.shape,
-        parts.columns,
-        parts.label_column,
-    )
-    if len(known.encoding) == train.width if known else categorical or parts.words is not None:
-        encoding = (
-            known.encoding if known else fit_encoding(train, parts.words or {}, parts.columns, categorical=categorical)
-        )
-        for sentence in (notes := [] if known else described(encoding)):
-            notice(sentence)
-        found = found.each(partial(encoded, words=parts.words or {}, encoding=encoding))
-        found = replace(
-            found, encoding=encoding, kind="table", image_shape=None, shape=None, notes=(*found.notes, *notes)
-        )
+    if test is None and config.test_fraction is not None:
+        train, test = split(train, config.seed, config.test_fraction)
+    train = _subsampled(train, config.subsample, config.seed)
+    if config.validation_fraction:
+        train, validation = split(train, config.seed, config.validation_fraction, _VALIDATION_STREAM)
+    metadata = replace(parts.metadata, class_names=parts.metadata.class_names or numbers(0, classes))
+    division = Division(name, train, test, validation, classes, **vars(metadata))
+    if len(known.encoding) == train.width if known else config.categorical or parts.words is not None:
+        division = _encode(division, parts.words or {}, known, categorical=config.categorical)
     if parts.regressed and train.labels is not None:
-        found = found.with_targets((known and known.targets) or fit("standard", Examples(train.labels)))
-    return found
+        division = division.with_targets((known and known.targets) or fit("standard", Examples(train.labels)))
+    return division
+
+
+def _check_parts(parts: Parts, classes: int, name: str) -> None:
+    def check(examples: Examples, what: str) -> None:
+        if parts.words is not None:  # missing values are allowed, because the encoding fills them in
+            examples = replace(examples, features=examples.features.nan_to_num())
+        check_part(examples, classes, what)
+
+    check(parts.train, name if parts.test is None else f"the training part of {name}")
+    if parts.test is not None:
+        check(parts.test, f"the test part of {name}")
+        _check_both(parts.train, parts.test, name)
+
+
+def _encode(division: Division, words: Words, known: Preparation | None, *, categorical: bool) -> Division:
+    """Encode categorical columns and missing values."""
+    encoding = (
+        known.encoding if known else fit_encoding(division.train, words, division.columns, categorical=categorical)
+    )
+    notes = [] if known else described(encoding)
+    for sentence in notes:
+        notice(sentence)
+    division = division.each(partial(encoded, words=words, encoding=encoding))
+    return replace(
+        division, encoding=encoding, kind="table", image_shape=None, shape=None, notes=(*division.notes, *notes)
+    )
 
 
 def _subsampled(train: Examples, fraction: float, seed: int) -> Examples:
@@ -285,7 +261,7 @@ def _select(examples: Examples, rows: Tensor) -> Examples:
     return replace(examples, labels=labels, rows=stored, origin=origin, weights=weights)
 
 
-def _classes(parts: Parts, classes: int | None, name: str) -> int:
+def _count_classes(parts: Parts, classes: int | None, name: str) -> int:
     check_classes(classes)
     both = [parts.train] if parts.test is None else [parts.train, parts.test]
     labels = [part.labels for part in both if part.labels is not None and len(part.labels)]
@@ -293,10 +269,10 @@ def _classes(parts: Parts, classes: int | None, name: str) -> int:
         if classes is not None:
             raise UsageError(f"{classes} classes were asked for, but {name} has no labels: leave classes out.")
         return 0
-    if parts.class_names:
-        if classes not in (None, len(parts.class_names)):
-            raise UsageError(f"{classes} classes were asked for, but {name} has {named(parts.class_names)}.")
-        return len(parts.class_names)
+    if names := parts.metadata.class_names:
+        if classes not in (None, len(names)):
+            raise UsageError(f"{classes} classes were asked for, but {name} has {named(names)}.")
+        return len(names)
     return classes if classes is not None else max(1, max(int(label.max()) for label in labels) + 1)
 
 

@@ -1,4 +1,4 @@
-"""What a reader found, as tensors: features of one type, labels numbered from 0."""
+"""Conversion of the arrays that a reader returns to tensors: features of one type, and labels numbered from 0."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -6,10 +6,11 @@ from dataclasses import dataclass, replace
 import numpy as np
 import torch
 
+from anabranch.data.config import DataConfig
 from anabranch.data.encoding import Words
 from anabranch.data.examples import FLOAT32_LIMIT_BYTES, Examples
 from anabranch.data.formats.content import Content
-from anabranch.data.labels import Problem, is_regression, known, number, plain, weight_tensor
+from anabranch.data.labels import is_regression, known, number, plain, weight_tensor
 from anabranch.data.lazy.lazy_dataset import Unread
 from anabranch.data.ranges import Kind, Ranges, kind_of, ranges
 from anabranch.data.scaling import BRIGHT
@@ -25,35 +26,46 @@ from anabranch.data.tensors import (
 from anabranch.errors import DataError
 
 
-@dataclass(frozen=True, eq=False)
-class Parts:
-    """Unscaled examples as they were stored; `test` is None where the source has no test part of its own.
+@dataclass(frozen=True, kw_only=True)
+class Metadata:
+    """Description of a source's examples. The public `Division` has the same fields.
 
     Attributes:
-        train: all examples where there is no other part.
-        test: those of the test part.
-        image_shape: (height, width) in pixels where a row is a grey image.
-        class_names: what the source calls the classes 0, 1, 2, …; empty where they are their numbers.
-        kind: what `scaling.fit` takes the examples for.
-        notes: as of `Content`.
-        shape: of an example, if it is an image: see `image_of`.
-        columns: as of `Content`.
-        label_column: as of `Content`.
-        narrowed: whether whole numbers were stored in a wider type than bytes.
-        words: as of `Content`.
-        regressed: whether the labels are amounts [n, outputs], which are to be scaled.
-        stored: the dtype of the features in their source, if `alike` may have changed it.
+        image_shape: (height, width) in pixels if a row is a grayscale image.
+        shape: Shape of an example if it is an image; see `image_of`.
+        class_names: Names of the classes 0, 1, 2, …; empty if the indices are the names.
+        kind: Kind of examples, by which `scaling.fit` chooses a scaling.
+        notes: Messages about unused content and about decisions made for the user.
+        columns: Names of the features, if they have names.
+        label_column: Name of the label column, if it has one.
     """
 
-    train: Examples
-    test: Examples | None = None
     image_shape: ImageShape = None
+    shape: tuple[int, ...] | None = None
     class_names: tuple[str, ...] = ()
     kind: Kind = "given"
     notes: tuple[str, ...] = ()
-    shape: tuple[int, ...] | None = None
     columns: tuple[str, ...] = ()
     label_column: str = ""
+
+
+@dataclass(frozen=True, eq=False)
+class Parts:
+    """Unscaled examples, in the splits in which they were stored.
+
+    Attributes:
+        train: Training examples; all examples if the source has no test split.
+        test: Test examples, or None if the source has no test split.
+        metadata: Description of the examples.
+        narrowed: Whether integers of a wider type were converted to bytes.
+        words: Categories of the text columns; None if there are neither text columns nor missing values.
+        regressed: Whether the labels are regression targets [n, outputs] that are yet to be scaled.
+        stored: Type of the features in their source, if `alike` may have changed it.
+    """
+
+    train: Examples
+    test: Examples | None
+    metadata: Metadata
     narrowed: bool = False
     words: Words | None = None
     regressed: bool = False
@@ -83,11 +95,12 @@ def from_arrays(
         kind = np.result_type(y, y_test)  # whole numbers in one part alone are chance
         y, y_test = y.astype(kind, copy=False), y_test.astype(kind, copy=False)
     train, image_shape = _part(x, y, what, "", mapped, regression)
+    metadata = Metadata(image_shape=image_shape, shape=image_of(x))
     if x_test is None:
         _check_paired(y_test, what)
-        return Parts(train, None, image_shape, shape=image_of(x))
+        return Parts(train, None, metadata)
     test, _ = _part(x_test, y_test, what, "test ", mapped, regression)
-    return Parts(train, test, image_shape, shape=image_of(x))
+    return Parts(train, test, metadata)
 
 
 def _check_paired(y_test: Array | None, what: str) -> None:
@@ -106,80 +119,60 @@ def _part(
     return Examples(features, labels, mapped=mapped, uncounted=regression), image_shape
 
 
-def from_content(
-    content: Content,
-    what: str,
-    *,
-    classes: int | None = None,
-    names: Sequence[str] | None = None,
-    regression: bool = False,
-    given: bool = False,
-    own_numbers: bool = False,
-    former: bool = False,
-    problem: Problem | None = "classification",
-) -> Parts:
-    """Parts from what a reader found, with labels of any kind.
+def from_content(content: Content, what: str, config: DataConfig, *, keep_features: bool, own_numbers: bool) -> Parts:
+    """Convert the result of a reader, whose labels may be of any kind.
 
     Args:
-        content: of a file.
-        what: names it in messages.
-        classes: as of `labels.number`.
-        names: of the classes that a run has learnt; unless given, the labels tell their classes themselves.
-        regression: as of `from_arrays`.
-        given: whether features are to be scaled as those that a program gives.
-        own_numbers: as of `labels.number`.
-        former: whether columns' names say nothing about pictures, as by earlier rules.
-        problem: as of `is_regression`, where no loss makes it a `regression`.
-
-    Raises:
-        DataError: as `from_arrays`; or there is a label that is none of `names`.
+        content: Arrays to convert.
+        what: Name of the source in messages.
+        config: Says how to interpret the labels.
+        keep_features: Whether features keep their type, and are scaled like the arrays that a program passes.
+        own_numbers: Whether integer labels are used as class indices; see `labels.number`.
     """
-    regressed = not regression and is_regression(content.y, problem, what)
-    if regression or regressed:
-        y, y_test = (None if one is None else _upright(one, of) for one, of in _pairs(content))
-        if regressed:
-            y, y_test = (None if one is None else one.reshape(len(one), -1).astype(np.float64) for one in (y, y_test))
-        bare = from_arrays(content.x, y, content.x_test, y_test, what, mapped=content.mapped, regression=True)
-        train, test, class_names = bare.train, bare.test, tuple[str, ...]()
+    regressed = not config.regression and is_regression(content.y, config.problem, what)
+    if config.regression or regressed:
+        parts = _with_targets(content, what, as_matrix=regressed)
     else:
-        _check_paired(content.y_test if content.x_test is None else None, what)
-        bare = from_arrays(content.x, None, content.x_test, None, what, mapped=content.mapped)
-        labels = {part: y for part, (y, _) in zip(("", "test "), _pairs(content), strict=True) if y is not None}
-        whats = [f"the {part}label array of {what}" for part in labels]
-        if names is None:
-            found = number(list(labels.values()), whats, what, classes, own_numbers=own_numbers)
-        else:
-            found = known([plain(y, of) for y, of in zip(labels.values(), whats, strict=True)], names, what)
-        numbers = dict(zip(labels, found.parts, strict=True))
-        train = replace(bare.train, labels=numbers.get(""))
-        test = bare.test and replace(bare.test, labels=numbers.get("test "))
-        class_names = found.names
-    weights = None if content.weights is None else weight_tensor(content.weights, len(train))
-    train = replace(train, origin=content.origin, weights=weights)
-    test = test and replace(test, origin=content.origin_test)
-    kind = (
-        "table"
-        if content.words is not None
-        else "given"
-        if given
-        else kind_of(train, pictures=content.images or content.x.ndim > 2, names=() if former else content.columns)
+        parts = _with_classes(content, what, config, own_numbers=own_numbers)
+    weights = None if content.weights is None else weight_tensor(content.weights, len(parts.train))
+    train = replace(parts.train, origin=content.origin, weights=weights)
+    test = parts.test and replace(parts.test, origin=content.origin_test)
+    stored = train.features.dtype
+    kind: Kind = "given" if content.words is None else "table"
+    if not keep_features:
+        if content.words is None:
+            names = content.columns if config.behavior.use_column_names else ()
+            kind = kind_of(train, pictures=content.images or content.x.ndim > 2, names=names)
+        train, test = alike(train, test, kind, what)
+    metadata = replace(
+        parts.metadata, kind=kind, notes=content.notes, columns=content.columns, label_column=content.label_column
     )
-    parts = (train, test) if given else alike(train, test, kind, what)
-    narrowed = parts[0].features.dtype == torch.uint8 != train.features.dtype
-    called = content.columns, content.label_column
-    return Parts(
-        *parts,
-        bare.image_shape,
-        class_names,
-        kind,
-        content.notes,
-        bare.shape,
-        *called,
-        narrowed,
-        content.words,
-        regressed,
-        train.features.dtype,
-    )
+    narrowed = train.features.dtype == torch.uint8 != stored
+    return Parts(train, test, metadata, narrowed, content.words, regressed, stored)
+
+
+def _with_targets(content: Content, what: str, *, as_matrix: bool) -> Parts:
+    """Convert content with regression targets, which become float64 [n, outputs] if `as_matrix` is set."""
+    y, y_test = (None if targets is None else _upright(targets, x) for targets, x in _pairs(content))
+    if as_matrix:
+        y, y_test = (None if one is None else one.reshape(len(one), -1).astype(np.float64) for one in (y, y_test))
+    return from_arrays(content.x, y, content.x_test, y_test, what, mapped=content.mapped, regression=True)
+
+
+def _with_classes(content: Content, what: str, config: DataConfig, *, own_numbers: bool) -> Parts:
+    """Convert content with class labels, which are numbered from 0."""
+    _check_paired(content.y_test if content.x_test is None else None, what)
+    unlabeled = from_arrays(content.x, None, content.x_test, None, what, mapped=content.mapped)
+    labels = {part: y for part, y in (("", content.y), ("test ", content.y_test)) if y is not None}
+    whats = [f"the {part}label array of {what}" for part in labels]
+    if config.class_names is None:
+        numbered = number(list(labels.values()), whats, what, config.classes, own_numbers=own_numbers)
+    else:
+        numbered = known([plain(y, of) for y, of in zip(labels.values(), whats, strict=True)], config.class_names, what)
+    class_indices = dict(zip(labels, numbered.parts, strict=True))
+    train = replace(unlabeled.train, labels=class_indices.get(""))
+    test = unlabeled.test and replace(unlabeled.test, labels=class_indices.get("test "))
+    return Parts(train, test, replace(unlabeled.metadata, class_names=numbered.names))
 
 
 def as_stored(parts: Parts) -> Parts:
@@ -187,7 +180,9 @@ def as_stored(parts: Parts) -> Parts:
     if not parts.narrowed:
         return parts
     test = parts.test and _as_type(parts.test, torch.int16)
-    return replace(parts, train=_as_type(parts.train, torch.int16), test=test, kind="given")
+    return replace(
+        parts, train=_as_type(parts.train, torch.int16), test=test, metadata=replace(parts.metadata, kind="given")
+    )
 
 
 def _pairs(content: Content) -> tuple[tuple[Array | None, Array | None], tuple[Array | None, Array | None]]:

@@ -4,22 +4,22 @@ import importlib.util
 import os
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
 from pathlib import Path
-from typing import Literal
 
 import numpy as np
 import torch
 
+from anabranch.data.config import DataConfig
 from anabranch.data.dataset import Dataset
 from anabranch.data.division import Division, FindIds, assemble, divide
 from anabranch.data.downloads import coursera_digits, mnist_folder
 from anabranch.data.formats.arrays.stored import NO_MEMORY
 from anabranch.data.formats.catalogue import FORMATS, NAMED, content_of, ending
-from anabranch.data.formats.content import Content, Header, Schema, read_earlier
+from anabranch.data.formats.content import Content, Header, Schema
 from anabranch.data.formats.pictures.idx import read_idx_folder
-from anabranch.data.former import ENDINGS, read_formerly
 from anabranch.data.labels import Problem
+from anabranch.data.legacy.arrays import SUFFIXES, read_legacy_arrays
+from anabranch.data.legacy.rules import TODAY, Rules, translate_rules
 from anabranch.data.parts import Parts, as_stored, from_arrays, from_content
 from anabranch.data.preparation import Preparation
 from anabranch.data.scaling import Binary, Scale
@@ -30,40 +30,6 @@ from anabranch.utils.notices import notice
 from anabranch.utils.torch_modes import with_default_modes
 
 _OF_A_RUN = "config.toml", "steps.jsonl"  # files that every run has in its folder
-
-Rules = Literal[1, 2, 3]
-"""How files are read, their classes numbered and their features scaled: 2 as by this release, 1 as by release 0.1.0.
-
-3 stands for what was between them: tables of text were judged line by line, whole numbers left to a program's module.
-"""
-TODAY: Rules = 2
-
-
-@dataclass(frozen=True)
-class Manner:
-    """How a file is to be read; a named data set is always read alike.
-
-    Attributes:
-        labels: the column or the array of the labels, where the file's own names do not tell.
-        classes: how many there are, if the user knows.
-        names: of the classes that a run has learnt, by which the labels are read.
-        schema: what is known of a table's columns.
-        regression: as for `as_dataset`.
-        own_module: as for `as_dataset`.
-        rules: of which release.
-        header: whether a table of text has names, where its rows do not tell.
-        problem: as of `targets.is_regression`.
-    """
-
-    labels: str | None = None
-    classes: int | None = None
-    names: Sequence[str] | None = None
-    schema: Schema | None = None
-    regression: bool = False
-    own_module: bool = False
-    rules: Rules = TODAY
-    header: Header | None = None
-    problem: Problem | None = "classification"
 
 
 @with_default_modes
@@ -93,36 +59,40 @@ def load(
 
     Data without a test part of its own is split at random: `test_fraction` of it, chosen by `seed`, is held out.
     With `validation_fraction` such a part of the training examples is held out in place of the test part, which is
-    left alone: to choose options by. `scale` is described at `scaling.fit`; the others at `Manner`. Values are kept in
+    left alone: to choose options by. `scale` is described at `scaling.fit`. Values are kept in
     `dtype`, but for bytes, which stay bytes; so do, if `narrow`, pictures of whole numbers of any type, which take a
     quarter of the memory then. Else they are scaled as those that a program gives, by their largest.
     `categorical` whole numbers are encoded as words are; `binarise` is described at `scaling.Binary`.
     `ignore` and `sample_weight` name columns of a table; `subsample` is the part of the training examples that is used.
     `find_ids` decides whether the features are ids, which are not scaled.
+    `labels` names the column or array of the labels, and `header` says whether a text table has a header row.
+    `classes` is the number of classes, and `problem` says whether the labels are classes or regression targets.
+    `regression` is described at `as_dataset`. `rules` selects the behavior of an earlier release.
 
     Raises:
         UsageError: the name is unknown, the path does not exist, or an option is wrong.
         DataError: the content is damaged or does not fit together, or its labels are years or keys.
     """
-    schema = Schema(encoding=None, ignored=tuple(ignore), weights=sample_weight)
-    manner = Manner(labels, classes, None, schema, regression, rules=rules, header=header, problem=problem)
+    config = DataConfig(
+        labels=labels,
+        header=header,
+        schema=Schema(encoding=None, ignored=tuple(ignore), weights=sample_weight),
+        behavior=translate_rules(rules),
+        classes=classes,
+        problem=problem,
+        regression=regression,
+        seed=seed,
+        test_fraction=test_fraction,
+        validation_fraction=validation_fraction,
+        subsample=subsample,
+        categorical=categorical,
+        scale=scale,
+        binarise=binarise,
+        dtype=dtype,
+    )
     with in_memory(name_or_path):
-        parts = read(name_or_path, manner)
-        return assemble(
-            name_or_path,
-            parts if narrow else as_stored(parts),
-            seed=seed,
-            test_fraction=test_fraction,
-            scale=scale,
-            classes=classes,
-            validation_fraction=validation_fraction,
-            regression=regression,
-            dtype=dtype,
-            binarise=binarise,
-            subsample=subsample,
-            categorical=categorical,
-            find_ids=find_ids,
-        )
+        parts = read(name_or_path, config)
+        return assemble(name_or_path, parts if narrow else as_stored(parts), config, find_ids=find_ids)
 
 
 def load_unscaled(
@@ -145,29 +115,31 @@ def load_unscaled(
     subsample: float = 1.0,
     categorical: bool = False,
 ) -> Division:
-    """As `load`, for those who scale by themselves. With no `test_fraction` nothing is held out as a test part.
+    """Load and split data like `load`, but leave the features unscaled.
 
-    `names` are those of the classes that a run has learnt, `columns` and `label_column` as of `Schema`,
-    `known` as of `divide`.
+    Without a `test_fraction` no test examples are held out. To read data for a trained model, pass its class `names`,
+    the names of its feature `columns` and its `label_column`, and its preprocessing as `known`.
 
     Raises:
         UsageError, DataError: as `load`; or there is a label that is none of `names`.
     """
     encoding = known.encoding if known else () if columns else None
-    schema = Schema(tuple(columns), label_column, encoding, tuple(ignore), sample_weight)
-    manner = Manner(labels, classes, names, schema, rules=rules, header=header, problem=problem)
+    config = DataConfig(
+        labels=labels,
+        header=header,
+        schema=Schema(tuple(columns), label_column, encoding, tuple(ignore), sample_weight),
+        behavior=translate_rules(rules),
+        classes=classes,
+        class_names=names,
+        problem=problem,
+        seed=seed,
+        test_fraction=test_fraction,
+        validation_fraction=validation_fraction,
+        subsample=subsample,
+        categorical=categorical,
+    )
     with in_memory(name_or_path):
-        return divide(
-            name_or_path,
-            read(name_or_path, manner),
-            seed=seed,
-            test_fraction=test_fraction,
-            classes=classes,
-            validation_fraction=validation_fraction,
-            subsample=subsample,
-            categorical=categorical,
-            known=known,
-        )
+        return divide(name_or_path, read(name_or_path, config), config, known)
 
 
 @contextmanager
@@ -187,46 +159,40 @@ def in_memory(name: str) -> Iterator[None]:
         ) from error
 
 
-def read(name_or_path: str, manner: Manner) -> Parts:
-    """All that a named data set, or a file, holds.
-
-    Raises:
-        UsageError, DataError: as `load`.
-    """
-    if manner.schema and (manner.schema.ignored or manner.schema.weights) and ending(Path(name_or_path)) not in NAMED:
-        option = flag("ignore" if manner.schema.ignored else "sample_weight")
+def read(name_or_path: str, config: DataConfig) -> Parts:
+    """Read all examples of a named data set, a file or a folder."""
+    if (config.schema.ignored or config.schema.weights) and ending(Path(name_or_path)) not in NAMED:
+        option = flag("ignore" if config.schema.ignored else "sample_weight")
         raise UsageError(f"{option} names a column of a table, which {name_or_path} is not: leave it out.")
     if name_or_path in SOURCES:
-        if manner.problem == "regression":
-            raise UsageError(f"{name_or_path} has classes, and no numbers to predict: give a regression other data.")
-        if manner.labels is not None:
-            notice(f"{name_or_path} has labels of its own: '{manner.labels}' is not used.")
-        if manner.header is not None:
-            notice(f"{name_or_path} is no table of text: header '{manner.header}' is not used.")
-        return SOURCES[name_or_path]()
-    path = existing(name_or_path)
-    if manner.rules == 1 and path.suffix.lower() in ENDINGS:
-        return read_formerly(path, regression=manner.regression)
-    with read_earlier(manner.rules != TODAY):
-        content = content_of(path, manner.labels, manner.schema, former=manner.rules != TODAY, header=manner.header)
+        return _read_named(name_or_path, config)
+    return _read_path(existing(name_or_path), config)
+
+
+def _read_named(name: str, config: DataConfig) -> Parts:
+    if config.problem == "regression":
+        raise UsageError(f"{name} has classes, and no numbers to predict: give a regression other data.")
+    if config.labels is not None:
+        notice(f"{name} has labels of its own: '{config.labels}' is not used.")
+    if config.header is not None:
+        notice(f"{name} is no table of text: header '{config.header}' is not used.")
+    return SOURCES[name]()
+
+
+def _read_path(path: Path, config: DataConfig) -> Parts:
+    behavior, suffix = config.behavior, path.suffix.lower()
+    if behavior.fixed_array_names and suffix in SUFFIXES:
+        return read_legacy_arrays(path, regression=config.regression)
+    content = content_of(path, config.labels, config.schema, header=config.header, behavior=behavior)
     for sentence in content.notes:
         notice(sentence)
-    if manner.rules == 1:
+    if behavior.raw_labels:
         if content.words is not None:
             raise UsageError(f"{path} has words or gaps, which {flag('rules')} 1 does not read: leave that out.")
         return from_arrays(content.x, content.y, content.x_test, content.y_test, str(path))
-    return from_content(
-        content,
-        str(path),
-        classes=manner.classes,
-        names=manner.names,
-        regression=manner.regression,
-        given=manner.own_module,
-        # MATLAB alone counts from 1; in all other files a program's own module finds the numbers of its outputs.
-        own_numbers=manner.own_module and path.suffix.lower() != ".mat",
-        former=manner.rules != TODAY,
-        problem=manner.problem,
-    )
+    # Only MATLAB counts from 1. In all other files the labels are the output indices of a user's module.
+    own_numbers = config.own_module and suffix != ".mat"
+    return from_content(content, str(path), config, keep_features=config.own_module, own_numbers=own_numbers)
 
 
 def existing(name: str) -> Path:

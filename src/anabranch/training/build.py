@@ -9,7 +9,9 @@ import torch
 from torch import nn
 
 from anabranch.data import TODAY, Dataset, Rules
+from anabranch.data.behavior import Behavior
 from anabranch.data.encoding import Encoding
+from anabranch.data.legacy.rules import translate_rules
 from anabranch.data.pictures import check_channels_first, check_taken, shape_of_pictures
 from anabranch.data.ranges import is_square
 from anabranch.errors import UsageError, flag
@@ -125,7 +127,7 @@ def fitting_model(model: ModelDescription, dataset: Dataset, rules: Rules = TODA
         return fitting_network(model, dataset)
     if not model.layered:
         return model
-    model = replace(model, sizes=model.sizes or _default_sizes(model, dataset, rules))
+    model = replace(model, sizes=model.sizes or _default_sizes(model, dataset, translate_rules(rules)))
     _check_sizes(model, dataset)
     return model
 
@@ -233,12 +235,12 @@ def with_classes(dbn: DBN, classes: int, dropout: float, seed: int) -> nn.Sequen
     return dbn.classifier(classes, dropout=dropout, generator=generator(_HEAD, seed))
 
 
-def _default_sizes(model: ModelDescription, dataset: Dataset, rules: Rules) -> tuple[int, ...]:
+def _default_sizes(model: ModelDescription, dataset: Dataset, behavior: Behavior) -> tuple[int, ...]:
     width = dataset.train.width
     small = width < 256
     if model.kind == "mlp":
         return width, 200 if small else 500, max(dataset.outputs, 1)
-    if rules != 1 and not _shows_pictures(dataset):
+    if behavior.table_layers and not _shows_pictures(dataset):
         return width, *TABLE_LAYERS
     return (width, 200, 200, 500) if small else (width, 500, 500, 2000)
 

@@ -7,7 +7,7 @@ from anabranch.comm.base import Communicator
 from anabranch.comm.tensors import share_text
 from anabranch.data import Dataset, Note, Sketch, load, sketch, watched
 from anabranch.data.division import FindIds
-from anabranch.data.former import formerly_scaled
+from anabranch.data.legacy.arrays import apply_legacy_scaling
 from anabranch.errors import DataError, flag
 from anabranch.objectives.numerics import Numerics
 from anabranch.training.build import untried_model
@@ -120,8 +120,8 @@ def _noted(dataset: Dataset, folder: RunFolder) -> Sketch:
 def _as_in(first: Sketch, dataset: Dataset) -> tuple[Dataset, str | None]:
     """`dataset` in the scaling that `first` was made of, and in words what tells it from that all the same."""
     difference = first.difference(_sketch(dataset))
-    if difference and not first.difference(_sketch(former := formerly_scaled(dataset))):
-        return former, None
+    if difference and not first.difference(_sketch(legacy := apply_legacy_scaling(dataset))):
+        return legacy, None
     return dataset, difference
 
 

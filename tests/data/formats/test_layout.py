@@ -7,7 +7,7 @@ import pytest
 
 from anabranch.data.formats.arrays.found import in_layout
 from anabranch.data.formats.arrays.layout import channels_first, examples_first
-from anabranch.data.formats.content import read_earlier
+from anabranch.data.legacy.rules import translate_rules
 from anabranch.errors import DataError
 
 
@@ -100,6 +100,5 @@ def test_neither_a_table_nor_pictures() -> None:
     x = np.broadcast_to(np.uint8(0), (256, 1100, 10))
     with pytest.raises(DataError, match=r"not clear where a\.mat has its examples, for its array \[256, 1100, 10\] is"):
         in_layout({"x": x}, Path("a.mat"), [], matlab=True)
-    with read_earlier():
-        assert in_layout({"x": x}, Path("a.mat"), [], matlab=True).x.shape == x.shape
+    assert in_layout({"x": x}, Path("a.mat"), [], matlab=True, behavior=translate_rules(3)).x.shape == x.shape
     assert in_layout({"x": x}, Path("a.npy"), []).x.shape == x.shape  # a series of each example

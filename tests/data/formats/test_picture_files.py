@@ -13,10 +13,10 @@ import numpy.typing as npt
 import pytest
 from PIL import Image
 
-from anabranch.data.formats.content import read_earlier
 from anabranch.data.formats.pictures import decode
 from anabranch.data.formats.pictures.decode import read_pictures
 from anabranch.data.formats.pictures.picture_names import SUFFIXES
+from anabranch.data.legacy.rules import translate_rules
 from anabranch.errors import DataError, UsageError
 
 Array = npt.NDArray[Any]
@@ -73,8 +73,7 @@ def test_white_drawings_without_a_background_lie_on_black(tmp_path: Path) -> Non
     found, notes = read_pictures(files, tmp_path)
     assert found.tolist() == [[[0, 255]], [[255, 100]]]
     assert notes == ["The pictures are white on a transparent background, which is taken for black."]
-    with read_earlier():
-        found, notes = read_pictures(files, tmp_path)
+    found, notes = read_pictures(files, tmp_path, behavior=translate_rules(3))
     assert (found.tolist(), notes) == (
         [[[255, 255]]] * 2,
         ["All pictures are alike: nothing can be learnt from them."],
@@ -96,8 +95,7 @@ def test_greys_of_12_bits_in_16(tmp_path: Path) -> None:
     found, notes = read_pictures([tmp_path / "a.png"], tmp_path)
     assert (found[0] * 257).round().tolist() == values.tolist()
     assert notes == ["Greys of 16 bits were divided by 257, so that white is 255, as it is in 8 bits."]
-    with read_earlier():
-        found, notes = read_pictures([tmp_path / "a.png"], tmp_path)
+    found, notes = read_pictures([tmp_path / "a.png"], tmp_path, behavior=translate_rules(3))
     assert (found.dtype, found.max()) == (np.uint8, 16)
     dark = "of which the brightest is now 16 of 255: spread them over all 16 bits first."
     assert notes == [f"Greys of 16 bits were rounded to 8, {dark}"]

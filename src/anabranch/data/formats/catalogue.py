@@ -1,14 +1,11 @@
-"""Which reader reads what: by a file's ending, or where that says nothing, by its first bytes.
-
-Formats that are not read, each with the sentence that leads to one that is.
-
-`{path}` stands for the file, and `{name!r}` for the same in Python.
-"""
+"""Choice of the reader for a file: by its extension, or else by its first bytes."""
 
 import os
+from functools import partial
 from importlib import import_module
 from pathlib import Path
 
+from anabranch.data.behavior import CURRENT, Behavior
 from anabranch.data.formats.arrays.hdf5 import read_hdf5
 from anabranch.data.formats.arrays.matlab import read_mat
 from anabranch.data.formats.arrays.numpy_files import read_npy, read_npz
@@ -44,73 +41,87 @@ REFUSED: dict[str, str] = {
         "datasets.load_from_disk({name!r}).to_parquet('data.parquet')"
     ),
 }
-"""By the ending of a file's name, or, for a folder, by the name of a file in it."""
+"""Error messages for unsupported formats, by file extension or, for a folder, by the name of a file in it.
+
+`{path}` stands for the file, and `{name!r}` for its path as a Python string.
+"""
 
 
-def _table(module: str, name: str) -> TableReader:
-    """A reader of tables, imported with its first use: pandas takes as long as all else together."""
+def _lazy_reader(module: str, name: str, **options: Behavior) -> TableReader:
+    """Return a table reader that is imported on first use, because pandas takes as long to import as all the rest."""
 
     def read(path: Path, labels: str | None = None, schema: Schema | None = None, /) -> Content:
-        reader = getattr(import_module(f"anabranch.data.formats.tables.{module}"), name)
-        found: Content = reader(path, labels) if schema is None else reader(path, labels, schema)
-        return found
+        reader = partial(getattr(import_module(f"anabranch.data.{module}"), name), **options)
+        content: Content = reader(path, labels) if schema is None else reader(path, labels, schema)
+        return content
 
     return read
 
 
+def _table_readers(behavior: Behavior) -> dict[str, TableReader]:
+    """Return the readers of tables whose columns may have names, by file extension."""
+    text_module = "legacy.tables" if behavior.line_by_line_tables else "formats.tables.delimited"
+    read_parquet = _lazy_reader("formats.tables.parquet", "read_parquet", behavior=behavior)
+    return {
+        **dict.fromkeys(OF_TEXT, _lazy_reader(text_module, "read_table", behavior=behavior)),
+        **dict.fromkeys((".parquet", ".feather", ".arrow"), read_parquet),
+        ".arff": _lazy_reader("formats.tables.arff", "read_arff", behavior=behavior),
+    }
+
+
+def _readers(behavior: Behavior) -> dict[str, Reader]:
+    """Return all built-in readers, by file extension."""
+    return {
+        **_table_readers(behavior),
+        **dict.fromkeys((".svmlight", ".libsvm", ".svm"), _lazy_reader("formats.tables.svmlight", "read_svmlight")),
+        ".npz": partial(read_npz, behavior=behavior),
+        ".npy": read_npy,
+        ".mat": partial(read_mat, behavior=behavior),
+        **dict.fromkeys((".h5", ".hdf5", ".hdf"), partial(read_hdf5, behavior=behavior)),
+        **dict.fromkeys((".pt", ".pth"), partial(read_torch, behavior=behavior)),
+        ".safetensors": read_safetensors,
+    }
+
+
 OF_TEXT = (".csv", ".tsv", ".tab", ".txt", ".dat", ".data")
-NAMED: dict[str, TableReader] = {  # tables whose columns may have names
-    **dict.fromkeys(OF_TEXT, _table("delimited", "read_table")),
-    **dict.fromkeys((".parquet", ".feather", ".arrow"), _table("parquet", "read_parquet")),
-    ".arff": _table("arff", "read_arff"),
-}
-FORMATS: dict[str, Reader] = {
-    **NAMED,
-    **dict.fromkeys((".svmlight", ".libsvm", ".svm"), _table("svmlight", "read_svmlight")),
-    ".npz": read_npz,
-    ".npy": read_npy,
-    ".mat": read_mat,
-    **dict.fromkeys((".h5", ".hdf5", ".hdf"), read_hdf5),
-    **dict.fromkeys((".pt", ".pth"), read_torch),
-    ".safetensors": read_safetensors,
-}
+NAMED = tuple(_table_readers(CURRENT))  # extensions of tables whose columns may have names
+FORMATS: dict[str, Reader] = _readers(CURRENT)
 PACKED = (".gz", ".bz2", ".xz", ".zip")  # of text; what else is compressed, its reader knows
 
 
 def content_of(
-    path: Path, labels: str | None, schema: Schema | None = None, *, former: bool = False, header: Header | None = None
+    path: Path,
+    labels: str | None,
+    schema: Schema | None = None,
+    *,
+    header: Header | None = None,
+    behavior: Behavior = CURRENT,
 ) -> Content:
-    """What a file or folder holds; `labels` as of `Reader`, `schema` as of `TableReader`.
-
-    A `former` run has its tables of text read as then. `header` says whether such a table has names.
-
-    Raises:
-        UsageError: it is of no known kind, cannot be read, or has no such labels.
-        DataError: it is damaged, or holds no features.
-    """
+    """Read a file or folder. `header` says whether a text table has a header row; see `TableReader` for the rest."""
     if header is not None:
         if path.is_dir() or (ending(path) in FORMATS and ending(path) not in OF_TEXT):
             raise UsageError(f"{flag('header')} is for tables of text, which {path} is not: leave it out.")
-        told: TableReader = import_module("anabranch.data.formats.tables.delimited").with_header(header)
-        return told(path, labels, schema)
+        from anabranch.data.formats.tables.delimited import with_header  # imports pandas
+
+        return with_header(header, behavior)(path, labels, schema)
     if path.is_dir():
         if (marker := next((name for name in REFUSED if (path / name).is_file()), None)) is not None:
             raise UsageError(REFUSED[marker].format(path=path, name=str(path)))
-        return read_folder(path, labels)
+        return read_folder(path, labels, behavior=behavior)
     if not os.access(path, os.R_OK):
         raise UsageError(f"{path} cannot be read: check its permissions.")
-    if former and ending(path) in OF_TEXT:
-        return _table("former", "read_table")(path, labels, schema)
     if schema is not None and ending(path) in NAMED:
-        return NAMED[ending(path)](path, labels, schema)
-    reader = FORMATS.get(ending(path)) or _by_content(path)
+        return _table_readers(behavior)[ending(path)](path, labels, schema)
+    readers = FORMATS if behavior == CURRENT else FORMATS | _readers(behavior)  # a program may have added to FORMATS
+    reader = readers.get(ending(path)) or _by_content(path)
     if reader is not None:
         return reader(path, labels)
     if ending(path) in REFUSED:
         raise UsageError(REFUSED[ending(path)].format(path=path, name=str(path)))
-    found: Content | None = import_module("anabranch.data.formats.tables.unnamed").read_unnamed(path, labels)
-    if found is not None:
-        return found
+    from anabranch.data.formats.tables.unnamed import read_unnamed  # imports pandas
+
+    if (content := read_unnamed(path, labels, behavior=behavior)) is not None:
+        return content
     raise UsageError(
         f"{path} has no known file type: use {', '.join(FORMATS)}, or a folder of pictures (docs/data.md says more)."
     )

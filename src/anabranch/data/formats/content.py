@@ -1,8 +1,5 @@
 """What a reader finds: the arrays of a data set by their roles, nothing scaled and no label counted."""
 
-from collections.abc import Iterator
-from contextlib import contextmanager
-from contextvars import ContextVar
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal, Protocol
@@ -12,8 +9,6 @@ from anabranch.data.tensors import Array, Origin
 
 Header = Literal["yes", "no"]
 """Whether a table of text has a row with the names of its columns."""
-
-_EARLIER = ContextVar("earlier", default=False)
 
 
 @dataclass(frozen=True, eq=False)
@@ -91,18 +86,3 @@ class TableReader(Protocol):
     def __call__(self, path: Path, labels: str | None = None, schema: Schema | None = None, /) -> Content:
         """As `Reader`; with the `schema` of a run, its columns are found by their names."""
         ...
-
-
-@contextmanager
-def read_earlier(earlier: bool = True) -> Iterator[None]:
-    """Read all files in here so, if these rules are `earlier` ones."""
-    token = _EARLIER.set(earlier)
-    try:
-        yield
-    finally:
-        _EARLIER.reset(token)
-
-
-def is_earlier() -> bool:
-    """Whether the file that is being read is to be read as it was."""
-    return _EARLIER.get()

@@ -11,6 +11,8 @@ from torch import Tensor
 from torch.utils.data import DataLoader, IterableDataset, Subset, TensorDataset
 from torch.utils.data import Dataset as TorchDataset
 
+from anabranch.data.behavior import CURRENT
+from anabranch.data.config import DataConfig
 from anabranch.data.dataset import Dataset
 from anabranch.data.division import FindIds, Pool, assemble
 from anabranch.data.examples import Examples
@@ -21,12 +23,13 @@ from anabranch.data.lazy.lazy_dataset import Columns, Unread, asked_once, standi
 from anabranch.data.lazy.lazy_dataset import Source as LazySource
 from anabranch.data.lazy.samples import Sample, array_of, sample_of, together
 from anabranch.data.lazy.torch_datasets import Items, Stream
+from anabranch.data.legacy.rules import TODAY, Rules, translate_rules
 from anabranch.data.parts import Parts, from_arrays, from_content
 from anabranch.data.preparation import Preparation
 from anabranch.data.program.frames import aligned, features_of, is_frame, is_table, table_content
 from anabranch.data.program.loader import taken_from
 from anabranch.data.scaling import Binary, Scale, Scaling, keep_ids
-from anabranch.data.sources import TODAY, Manner, Rules, read
+from anabranch.data.sources import read
 from anabranch.data.tensors import Array
 from anabranch.errors import DataError, UsageError, flag
 
@@ -120,23 +123,16 @@ def _is_mapped(x: Any) -> bool:
 # What data that are read batch by batch cannot have, and how their training and test parts go together.
 
 
-def check_limits(x: Array, scale: Scale, *, own_module: bool, tested: bool, regression: bool) -> Scale:
-    """The scaling of the features `x`, which may stand for others; `scale` unless these are several inputs.
+def _check_limits(x: Array, config: DataConfig, *, tested: bool) -> Scale:
+    """Check that lazily read training features support the options, and return the scale to use for them.
 
-    Args:
-        x: of the training data.
-        scale: as it was asked for.
-        own_module: whether a program's own module learns from them.
-        tested: whether there are test data of their own.
-        regression: whether there is a loss that takes any targets.
-
-    Raises:
-        UsageError: the one does not go with the other.
+    `tested` says whether the user passed test data.
     """
+    scale, own_module = config.scale, config.own_module
     if not isinstance(x, Unread):
         return scale
     _check_source(x, own_module=own_module, tested=tested)
-    if x.loose and not regression:
+    if x.loose and not config.regression:
         raise UsageError("the targets are more than a number for each example: give a loss that takes them.")
     if not x.several:
         return scale
@@ -267,76 +263,129 @@ def as_dataset(
         UsageError: what cannot be data, or does not go together.
         DataError: their content does not fit together.
     """
+    config = DataConfig(
+        labels=labels,
+        header=header,
+        schema=Schema(encoding=None, ignored=tuple(ignore), weights=sample_weight),
+        behavior=translate_rules(rules),
+        problem=problem,
+        regression=regression,
+        own_module=own_module,
+        seed=seed,
+        test_fraction=test_fraction,
+        subsample=subsample,
+        categorical=categorical,
+        scale=scale,
+        binarise=binarise,
+        dtype=dtype,
+    )
+    build = partial(_build_dataset, weights=weights, pool=pool, find_ids=find_ids)
+    if is_table(data, config.schema):
+        return build("the table", _convert_table(data, test, config), config), None
+    _check_applicable(data, test, config)
+    if isinstance(data, Dataset):
+        _check_loaded(data, config, weighted=weights is not None, pooled=pool is not None)
+        return _with_ids(data, find_ids) if find_ids else data, None
+    if isinstance(data, str):
+        return build(data, read(data, config), config), None
+    content, scalars = _collect_arrays(data, test, config, anew=anew, length=length)
+    config = _resolve_config(content, config, as_pictures)
+    dataset = build("the data", _convert_arrays(content, config), config)
+    if scalars and dataset.train.ids:
+        return dataset, ()
+    return dataset, tuple(content.x.shape[1:]) if content.x.ndim > 2 else None
 
-    def make(name: str, parts: Parts, scale: Scale) -> Dataset:
-        if weights is not None:
-            parts = replace(parts, train=replace(parts.train, weights=weight_tensor(weights, len(parts.train))))
-        split = partial(assemble, seed=seed, test_fraction=test_fraction, subsample=subsample, categorical=categorical)
-        split = partial(split, regression=regression, dtype=dtype, binarise=binarise, pool=pool)
-        return split(name, parts, scale=scale, find_ids=find_ids)
 
-    schema = Schema(encoding=None, ignored=tuple(ignore), weights=sample_weight)
-    if is_table(data, schema):
-        content = table_content(data, test, labels, schema)
-        parts = from_content(content, "the table", regression=regression, own_numbers=own_module, problem=problem)
-        return make("the table", parts, scale), None
-    if (ignore or sample_weight) and not isinstance(data, str):
+def _build_dataset(
+    name: str, parts: Parts, config: DataConfig, *, weights: object, pool: Pool | None, find_ids: FindIds | None
+) -> Dataset:
+    if weights is not None:
+        parts = replace(parts, train=replace(parts.train, weights=weight_tensor(weights, len(parts.train))))
+    return assemble(name, parts, config, pool=pool, find_ids=find_ids)
+
+
+def _convert_table(data: Source, test: Source | None, config: DataConfig) -> Parts:
+    content = table_content(data, test, config.labels, config.schema)
+    config = replace(config, behavior=CURRENT)  # the settings of earlier releases do not apply to data frames
+    return from_content(content, "the table", config, keep_features=False, own_numbers=config.own_module)
+
+
+def _check_applicable(data: Source, test: Source | None, config: DataConfig) -> None:
+    """Reject options that do not apply to this kind of data, which is not a data frame."""
+    if (config.schema.ignored or config.schema.weights) and not isinstance(data, str):
         raise UsageError("only tables have columns to name: give a data frame, or a file.")
     if isinstance(data, str | Dataset):
         if test is not None:
             raise UsageError("test goes with arrays or a data set of PyTorch: a named one, or ours, has its own.")
-        if isinstance(data, Dataset):
-            if pool:
-                raise UsageError(
-                    "an anabranch.Dataset is scaled and numbered by its own examples, and the other ranks' by theirs: "
-                    "with partitioned give a path, or arrays."
-                )
-            if weights is not None or binarise or subsample != 1 or (problem == "regression" and not data.targets):
-                raise UsageError("an anabranch.Dataset is ready: say how to read it to load, not to fit.")
-            return _with_ids(data, find_ids) if find_ids else data, None
-        manner = Manner(labels, None, None, schema, regression, own_module, rules, header, problem)
-        parts = read(data, manner)
-        return make(data, parts, scale=scale), None
-    for name, value in (("labels", labels), ("header", header)):
+        return
+    for name, value in (("labels", config.labels), ("header", config.header)):
         if value is not None:
             raise UsageError(f"{name} is {value!r}, but only files have columns: give a pair (features, labels).")
-    found = partial(_arrays, seed=seed, anew=anew and not (categorical or binarise), own_module=own_module)
-    x, y = found(data, "the training data", length=length, trained=True)
+
+
+def _check_loaded(dataset: Dataset, config: DataConfig, *, weighted: bool, pooled: bool) -> None:
+    """Reject options that would have had to be applied when `dataset` was loaded."""
+    if pooled:
+        raise UsageError(
+            "an anabranch.Dataset is scaled and numbered by its own examples, and the other ranks' by theirs: "
+            "with partitioned give a path, or arrays."
+        )
+    if weighted or config.binarise or config.subsample != 1 or (config.problem == "regression" and not dataset.targets):
+        raise UsageError("an anabranch.Dataset is ready: say how to read it to load, not to fit.")
+
+
+def _collect_arrays(
+    data: Source, test: Source | None, config: DataConfig, *, anew: bool, length: int | None
+) -> tuple[Content, bool]:
+    """Return the arrays of the training and test data, and whether each example was a single integer."""
+    anew = anew and not (config.categorical or config.binarise)
+    arrays_of = partial(_arrays, seed=config.seed, anew=anew, own_module=config.own_module)
+    x, y = arrays_of(data, "the training data", length=length, trained=True)
     x_test, y_test = None, None
     if test is not None:
-        x_test, y_test = found(aligned(test, data), "the test data", length=None, trained=False)
+        x_test, y_test = arrays_of(aligned(test, data), "the test data", length=None, trained=False)
         x, y = beside(x, y, x_test)
         x_test, y_test = beside(x_test, y_test, x)
-    scalars = own_module and x.ndim == 1 and x.dtype.kind in "iu"
+    scalars = config.own_module and x.ndim == 1 and x.dtype.kind in "iu"
     if scalars:
         x, x_test = _as_column(x), None if x_test is None else _as_column(x_test)
-    scale = check_limits(x, scale, own_module=own_module, tested=test is not None, regression=regression)
-    regressed = not (regression or isinstance(x, Unread)) and is_regression(y, problem, "the data")
-    if (
-        not (regression or regressed)
-        and y is not None
-        and y.dtype.kind == "f"
-        and np.any(np.isfinite(y) & (y != np.round(y)))
-    ):
+    frame = features_of(data)
+    columns = tuple(frame) if is_frame(frame) and all(isinstance(name, str) for name in frame) else ()
+    return Content(x, y, x_test, y_test, columns=columns), scalars
+
+
+def _resolve_config(content: Content, config: DataConfig, as_pictures: Callable[[Array], bool] | None) -> DataConfig:
+    """Decide the problem and the scale for a program's arrays."""
+    x, y = content.x, content.y
+    scale = _check_limits(x, config, tested=content.x_test is not None)
+    regressed = not (config.regression or isinstance(x, Unread)) and is_regression(y, config.problem, "the data")
+    if not (config.regression or regressed) and y is not None and _has_fractions(y):
         raise UsageError(
             "the targets are no whole numbers, which classes are: for a regression, give a loss, such as "
             "torch.nn.functional.mse_loss."
         )
-    if own_module and rules != 1 and scale == "auto" and x.dtype.kind in "iu" and x.dtype.itemsize >= _WORDS:
-        scale = "auto" if rules == TODAY and as_pictures and as_pictures(x) else "none"
-    words = own_module and y is not None and y.dtype.kind in "OSU" and not isinstance(x, Unread)
-    if regressed:
-        parts = from_content(Content(x, y, x_test, y_test), "the data", given=own_module, problem="regression")
-    elif regression or rules == 1 or (own_module and not words):
-        parts = from_arrays(x, y, x_test, y_test, "the data", regression=regression)
+    if config.own_module and scale == "auto" and x.dtype.kind in "iu" and x.dtype.itemsize >= _WORDS:
+        when = config.behavior.scale_wide_integers
+        scaled = when == "always" or (when == "if_images" and as_pictures is not None and as_pictures(x))
+        scale = "auto" if scaled else "none"
+    return replace(config, scale=scale, problem="regression" if regressed else "classification")
+
+
+def _has_fractions(y: Array) -> bool:
+    return y.dtype.kind == "f" and bool(np.any(np.isfinite(y) & (y != np.round(y))))
+
+
+def _convert_arrays(content: Content, config: DataConfig) -> Parts:
+    """Convert a program's arrays to tensors, with a `config` from `_resolve_config`."""
+    x, y, own_module = content.x, content.y, config.own_module
+    text_labels = y is not None and y.dtype.kind in "OSU" and not isinstance(x, Unread)
+    raw_labels = config.regression or config.behavior.raw_labels or (own_module and not text_labels)
+    if raw_labels and config.problem != "regression":
+        parts = from_arrays(x, y, content.x_test, content.y_test, "the data", regression=config.regression)
     else:
-        parts = from_content(Content(x, y, x_test, y_test), "the data", given=own_module, own_numbers=own_module)
-    if is_frame(frame := features_of(data)) and all(isinstance(name, str) for name in frame):
-        parts = replace(parts, columns=tuple(frame))
-    dataset = make("the data", parts, scale=scale)
-    if scalars and dataset.train.ids:
-        return dataset, ()
-    return dataset, tuple(x.shape[1:]) if x.ndim > 2 else None
+        unnamed = replace(content, columns=())  # column names must not change how the arrays are scaled
+        parts = from_content(unnamed, "the data", config, keep_features=own_module, own_numbers=own_module)
+    return replace(parts, metadata=replace(parts.metadata, columns=content.columns))
 
 
 def _as_column(x: Array) -> Array:

@@ -20,6 +20,7 @@ from torch.utils.data import (
 )
 from torch.utils.data import Dataset as TorchDataset
 
+from anabranch.data.config import DataConfig
 from anabranch.data.dataset import Dataset
 from anabranch.data.division import assemble
 from anabranch.data.lazy.samples import array_of
@@ -139,7 +140,7 @@ def from_torch(
     x, y = arrays_of(train, f"the training part of {name}")
     x_test, y_test = (None, None) if test is None else arrays_of(test, f"the test part of {name}")
     parts = from_arrays(x, y, x_test, y_test, name)
-    return assemble(name, parts, seed=seed, test_fraction=test_fraction, scale=scale, classes=classes)
+    return assemble(name, parts, DataConfig(seed=seed, test_fraction=test_fraction, scale=scale, classes=classes))
 
 
 def arrays_of(dataset: TorchDataset[Any], what: str) -> tuple[Array, Array | None]:

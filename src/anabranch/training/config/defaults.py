@@ -38,6 +38,7 @@ from collections.abc import Collection
 from dataclasses import dataclass, field
 
 from anabranch.data import TODAY, Rules
+from anabranch.data.legacy.rules import translate_rules
 from anabranch.optim import RuleName
 from anabranch.strategies.declaration import SIGNED_RULE, Entry
 from anabranch.utils.formatting import counted
@@ -233,7 +234,7 @@ def fitting_batch(examples: int, workers: int, rules: Rules = TODAY) -> int:
     It is 100; of few examples, over all workers, a 64th, but at least 20, or an eighth of fewer than 160. By the rules
     of release 0.1.0 it was a 64th of however few.
     """
-    return _batch(examples // workers, 0 if rules == 1 else LEAST_BATCH // workers)
+    return _batch(examples // workers, LEAST_BATCH // workers if translate_rules(rules).minimum_batch else 0)
 
 
 def _batch(share: int, least: int) -> int:

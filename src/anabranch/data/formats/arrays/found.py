@@ -7,6 +7,7 @@ from pathlib import Path
 
 import numpy as np
 
+from anabranch.data.behavior import CURRENT, Behavior
 from anabranch.data.formats.arrays.choice import NO_LABELS, choose, doubtful_column, is_column, parted
 from anabranch.data.formats.arrays.layout import (
     channels_first,
@@ -18,7 +19,7 @@ from anabranch.data.formats.arrays.layout import (
 from anabranch.data.formats.arrays.names import meaning, never_guessed
 from anabranch.data.formats.arrays.sidecars import Header, beside
 from anabranch.data.formats.arrays.stored import Arrays, Stored, fetch
-from anabranch.data.formats.content import Content, is_earlier
+from anabranch.data.formats.content import Content
 from anabranch.data.tensors import Array
 from anabranch.errors import DataError
 
@@ -31,6 +32,7 @@ def content_of(
     *,
     matlab: bool = False,
     opened: Callable[[Path], Arrays] | None = None,
+    behavior: Behavior = CURRENT,
 ) -> Content:
     """What the arrays of `path` say; only those that are used are read.
 
@@ -40,25 +42,40 @@ def content_of(
         DataError: there are no features, two arrays claim one role, or one is damaged.
         UsageError: there is no array `labels`, or not enough memory.
     """
-    if opened is not None and _are_features(arrays) and not is_earlier():
+    if opened is not None and _are_features(arrays) and behavior.find_sidecars:
         ((name, x),) = arrays.items()
-        return with_others(x, path, _lone(opened), labels, matlab=matlab, images=_pictures(name))
+        return with_others(x, path, _lone(opened), labels, matlab=matlab, images=_pictures(name), behavior=behavior)
     arrays, notes = joined(arrays, path)
     choice = choose(arrays, path, NO_LABELS if is_column(labels, arrays) else labels)
     read = {role: _read(arrays, name, path) for role, name in choice.names.items()}
     images = _pictures(choice.names["x"])
-    return in_layout(read, path, notes + choice.notes, labels, matlab=matlab, images=images)
+    return in_layout(read, path, notes + choice.notes, labels, matlab=matlab, images=images, behavior=behavior)
 
 
-def with_others(x: Stored, path: Path, header: Header, labels: str | None, **layout: bool) -> Content:
-    """The only array of `path`, with what lies in files beside it; `layout` as of `in_layout`, the others of `beside`.
-
-    Raises:
-        DataError, UsageError: as `beside` and `in_layout`.
-    """
+def with_others(
+    x: Stored,
+    path: Path,
+    header: Header,
+    labels: str | None,
+    *,
+    matlab: bool = False,
+    images: bool = False,
+    mapped: bool = False,
+    behavior: Behavior = CURRENT,
+) -> Content:
+    """Read the only array of `path`, and the labels and test data in the files beside it."""
     others = beside(path, x, header, labels)
     read = {role: fetch(header(file), "", file) for role, file in others.files.items()}
-    return in_layout({"x": fetch(x, "", path)} | read, path, others.notes, labels, **layout)
+    return in_layout(
+        {"x": fetch(x, "", path)} | read,
+        path,
+        others.notes,
+        labels,
+        matlab=matlab,
+        images=images,
+        mapped=mapped,
+        behavior=behavior,
+    )
 
 
 def _are_features(arrays: Arrays) -> bool:
@@ -100,6 +117,7 @@ def in_layout(
     matlab: bool = False,
     images: bool = False,
     mapped: bool = False,
+    behavior: Behavior = CURRENT,
 ) -> Content:
     """Arrays by their roles as content, examples and channels first; `labels` that are no array are a column of `x`.
 
@@ -117,7 +135,7 @@ def in_layout(
     if x is not as_stored:
         notes = [*notes, f"{path} holds its examples along the last axis, {list(as_stored.shape)}: they were turned."]
     if y is None and labels is None:
-        notes = [*notes, *doubtful_column(x, path), *doubtful_layout(x.shape, path, matlab=matlab)]
+        notes = [*notes, *doubtful_column(x, path), *doubtful_layout(x.shape, path, matlab=matlab, behavior=behavior)]
     if x_test is not None:
         x_test = examples_first(x_test, y_test, matlab=matlab, like=x)
     return Content(

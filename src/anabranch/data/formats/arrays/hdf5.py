@@ -1,13 +1,15 @@
 """HDF5 files: `.h5`, `.hdf5`, and the `.mat` of MATLAB 7.3, whose arrays lie there with their axes reversed."""
 
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from anabranch.data.behavior import CURRENT, Behavior
 from anabranch.data.formats.arrays.found import content_of
 from anabranch.data.formats.arrays.stored import Arrays, Stored, header, of_matlab, reading
-from anabranch.data.formats.content import Content, is_earlier
+from anabranch.data.formats.content import Content
 from anabranch.data.progress import with_progress
 from anabranch.data.tensors import Array
 from anabranch.errors import UsageError
@@ -27,7 +29,7 @@ def is_hdf5(path: Path) -> bool:
     return any(head[start:].startswith(_MAGIC) for start in _STARTS)
 
 
-def read_hdf5(path: Path, labels: str | None = None, /) -> Content:
+def read_hdf5(path: Path, labels: str | None = None, /, *, behavior: Behavior = CURRENT) -> Content:
     """Features, labels and perhaps a test part, by the names of the arrays; groups belong to these: train/images.
 
     Raises:
@@ -40,10 +42,11 @@ def read_hdf5(path: Path, labels: str | None = None, /) -> Content:
         raise UsageError(f"h5py is missing, which reads {path}: pip install 'anabranch[hdf5]'") from error
     with reading(path), path.open("rb"):  # which tells a missing permission better than h5py
         matlab = h5py.File(path, "r").visititems(lambda _, item: "MATLAB_class" in item.attrs or None)
-    return content_of(_arrays(path), path, labels, matlab=bool(matlab), opened=_arrays)
+    opened = partial(_arrays, behavior=behavior)
+    return content_of(opened(path), path, labels, matlab=bool(matlab), opened=opened, behavior=behavior)
 
 
-def _arrays(path: Path) -> Arrays:
+def _arrays(path: Path, behavior: Behavior) -> Arrays:
     """The arrays of a file, which stays open as long as they are wanted."""
     import h5py
 
@@ -57,23 +60,23 @@ def _arrays(path: Path) -> Arrays:
         if "MATLAB_sparse" in item.attrs:
             found[name] = _sparse(item)
         elif isinstance(item, h5py.Dataset) and item.shape is not None:
-            found[name] = _dataset(item, path)
+            found[name] = _dataset(item, path, behavior)
 
     with reading(path):
         h5py.File(path, "r").visititems(visit)
     return found
 
 
-def _dataset(item: "h5py.Dataset", path: Path) -> Stored:
+def _dataset(item: "h5py.Dataset", path: Path, behavior: Behavior) -> Stored:
     import h5py
 
     shape = item.shape
     kind = item.attrs.get("MATLAB_class", b"")
     if kind == b"cell":
-        return Stored(shape[::-1], "text", item.nbytes, lambda: _cells(item))
+        return Stored(shape[::-1], "text", item.nbytes, lambda: _cells(item, behavior))
     if "MATLAB_object_decode" in item.attrs:
         return of_matlab(item.name.strip("/"), kind.decode())
-    if kind == b"char" and len(shape) == 2 and shape[1] > 1 and not is_earlier():
+    if kind == b"char" and len(shape) == 2 and shape[1] > 1 and behavior.matlab_text_arrays:
         return Stored(
             (shape[1],), "text", item.nbytes, lambda: np.array(["".join(map(chr, row)) for row in item[()].T])
         )
@@ -114,10 +117,10 @@ def _sparse(group: "h5py.Group") -> Stored:
     return Stored(shape, "numbers", 8 * shape[0] * shape[1], read)
 
 
-def _cells(item: "h5py.Dataset") -> Array:
+def _cells(item: "h5py.Dataset", behavior: Behavior) -> Array:
     """A cell array of text; each cell is a reference to its characters."""
     cells = [item.file[reference] for reference in np.asarray(item[()]).T.flat]
-    if not is_earlier() and any(cell.attrs.get("MATLAB_class", b"char") != b"char" for cell in cells):
+    if behavior.matlab_text_arrays and any(cell.attrs.get("MATLAB_class", b"char") != b"char" for cell in cells):
         return np.empty(len(cells), object)  # numbers, or cells
     return np.array([_text(cell) for cell in cells])
 

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import numpy as np
 
-from anabranch.data.formats.content import is_earlier
+from anabranch.data.behavior import Behavior
 from anabranch.data.ranges import is_square
 from anabranch.data.tensors import Array
 from anabranch.errors import DataError
@@ -38,13 +38,13 @@ def examples_first(x: Array, y: Array | None, *, matlab: bool = False, like: Arr
     return np.moveaxis(x, -1, 0) if last else x
 
 
-def doubtful_layout(shape: tuple[int, ...], path: Path, *, matlab: bool) -> list[str]:
+def doubtful_layout(shape: tuple[int, ...], path: Path, *, matlab: bool, behavior: Behavior) -> list[str]:
     """A sentence where features without labels may have their examples in columns, as MATLAB's users often keep them.
 
     Raises:
         DataError: they are no table and no pictures, as the digits [256, 1100, 10] of ten classes.
     """
-    if matlab and len(shape) == 3 and max(shape[1:]) > _LONGEST * min(shape[1:]) and not is_earlier():
+    if matlab and len(shape) == 3 and max(shape[1:]) > _LONGEST * min(shape[1:]) and behavior.reject_unclear_layout:
         raise DataError(
             f"it is not clear where {path} has its examples, for its array {list(shape)} is neither a table nor "
             "pictures: save it as [examples, features], with an array y of their labels."

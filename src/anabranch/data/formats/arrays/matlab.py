@@ -9,6 +9,7 @@ from typing import IO, Any
 
 import numpy as np
 
+from anabranch.data.behavior import CURRENT, Behavior
 from anabranch.data.formats.arrays.choice import NO_LABELS, says_features
 from anabranch.data.formats.arrays.found import content_of
 from anabranch.data.formats.arrays.hdf5 import is_hdf5, read_hdf5
@@ -23,7 +24,7 @@ _BYTES = {"double": 8, "sparse": 8, "single": 4, "logical": 1} | {
 }
 
 
-def read_mat(path: Path, labels: str | None = None, /) -> Content:
+def read_mat(path: Path, labels: str | None = None, /, *, behavior: Behavior = CURRENT) -> Content:
     """Features, labels and perhaps a test part, by the names of the variables; only those are read.
 
     Fields of structs are variables, too: dataset.train.images.
@@ -33,15 +34,13 @@ def read_mat(path: Path, labels: str | None = None, /) -> Content:
         UsageError: it may not be read, has no variable `labels`, or there is not enough memory.
     """
     if is_hdf5(path):  # since version 7.3
-        return read_hdf5(path, labels)
+        return read_hdf5(path, labels, behavior=behavior)
     arrays = _variables(path, labels)
-    content = content_of(arrays, path, labels, matlab=True, opened=partial(_variables, labels=None))
+    content = content_of(arrays, path, labels, matlab=True, opened=partial(_variables, labels=None), behavior=behavior)
     return _upright(content, arrays, path)
 
 
 def _variables(path: Path, labels: str | None) -> Arrays:
-    # Imported late: it takes a while, and only this format needs it.
-
     with reading(path), path.open("rb") as file:
         listed, objects = _listed(file)
     plain = {name: _stored(path, name, shape, kind) for name, shape, kind in listed if kind != "struct"} | objects
@@ -55,7 +54,7 @@ def _variables(path: Path, labels: str | None) -> Arrays:
 
 def _listed(file: IO[bytes]) -> tuple[list[tuple[str, tuple[int, ...], str]], dict[str, Stored]]:
     """Name, shape and class of each variable that has values, and those that are objects, at which whosmat fails."""
-    import scipy.io
+    import scipy.io  # slow to import, and only this format needs it
 
     try:
         found, objects = scipy.io.whosmat(file), dict[str, Stored]()

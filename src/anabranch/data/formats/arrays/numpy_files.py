@@ -9,6 +9,7 @@ from typing import IO, Any
 
 import numpy as np
 
+from anabranch.data.behavior import CURRENT, Behavior
 from anabranch.data.formats.arrays.found import content_of, with_others
 from anabranch.data.formats.arrays.stored import Arrays, Stored, header, reading
 from anabranch.data.formats.content import Content
@@ -22,7 +23,7 @@ _ARRAY, _ARCHIVE = b"\x93NUMPY", b"PK"  # how the files begin, whatever they are
 _BLOCK = 16 << 20
 
 
-def read_npz(path: Path, labels: str | None = None, /) -> Content:
+def read_npz(path: Path, labels: str | None = None, /, *, behavior: Behavior = CURRENT) -> Content:
     """Features, labels and perhaps a test part, by the names of the arrays; only those are read.
 
     Raises:
@@ -31,7 +32,7 @@ def read_npz(path: Path, labels: str | None = None, /) -> Content:
     """
     if _begins(path, _ARRAY):
         return read_npy(path, labels)
-    return content_of(_members(path), path, labels, opened=_members)
+    return content_of(_members(path), path, labels, opened=_members, behavior=behavior)
 
 
 def _members(path: Path) -> Arrays:

@@ -14,6 +14,7 @@ import torch
 from torch import Tensor
 from torch.utils.data import TensorDataset
 
+from anabranch.data.behavior import CURRENT, Behavior
 from anabranch.data.formats.arrays.choice import in_order
 from anabranch.data.formats.arrays.found import content_of, with_others
 from anabranch.data.formats.arrays.numpy_files import MAP_ABOVE_BYTES
@@ -25,7 +26,7 @@ from anabranch.errors import DataError
 _LONE = ""  # the name of a tensor that is all that a file holds
 
 
-def read_torch(path: Path, labels: str | None = None, /) -> Content:
+def read_torch(path: Path, labels: str | None = None, /, *, behavior: Behavior = CURRENT) -> Content:
     """Tensors by their names in a dict, or by their order: (x, y), as torchvision's training.pt with test.pt beside it.
 
     A tensor alone has its labels and its test part beside it, as a .npy file has.
@@ -38,7 +39,8 @@ def read_torch(path: Path, labels: str | None = None, /) -> Content:
     mapped = _large(path)
     if _LONE in arrays:
         return with_others(arrays[_LONE], path, cache(_lone), labels, mapped=mapped)
-    return replace(_with_test(content_of(arrays, path, labels, opened=_arrays), path, labels), mapped=mapped)
+    content = content_of(arrays, path, labels, opened=_arrays, behavior=behavior)
+    return replace(_with_test(content, path, labels), mapped=mapped)
 
 
 def read_safetensors(path: Path, labels: str | None = None, /) -> Content:

@@ -13,7 +13,7 @@ from typing import NamedTuple
 import numpy as np
 from PIL import Image, ImageOps, UnidentifiedImageError
 
-from anabranch.data.formats.content import is_earlier
+from anabranch.data.behavior import CURRENT, Behavior
 from anabranch.data.progress import with_progress
 from anabranch.data.tensors import Array
 from anabranch.errors import AnabranchError, DataError, UsageError
@@ -36,7 +36,7 @@ class _Head(NamedTuple):
     clear: bool  # may have transparent parts
 
 
-def read_pictures(files: Sequence[Path], folder: Path) -> tuple[Array, list[str]]:
+def read_pictures(files: Sequence[Path], folder: Path, *, behavior: Behavior = CURRENT) -> tuple[Array, list[str]]:
     """The pictures in `files`, of which `folder` holds all, and notes: [n, h, w] where all are grey, else [n, 3, h, w].
 
     They run from 0 to 255, as uint8; with greys of 16 bits, that have values between, as float32. Where a picture is
@@ -53,7 +53,7 @@ def read_pictures(files: Sequence[Path], folder: Path) -> tuple[Array, list[str]
         size, channels = heads[0].size, 1 if all(head.grey for head in heads) else 3
         if (other := next((index for index, head in enumerate(heads) if head.size != size), None)) is not None:
             raise _different([head.size for head in heads], files, other, folder)
-        exact = any(head.deep for head in heads) and not is_earlier()
+        exact = any(head.deep for head in heads) and behavior.exact_deep_images
         pixels = np.empty((len(files), channels, size[1], size[0]), np.float32 if exact else np.uint8)
 
         def decode(index: int, behind: str) -> None:
@@ -73,7 +73,7 @@ def read_pictures(files: Sequence[Path], folder: Path) -> tuple[Array, list[str]
 
         notes = []
         decode_all("white")
-        if any(head.clear for head in heads) and pixels.min() >= _PALE and not is_earlier():
+        if any(head.clear for head in heads) and pixels.min() >= _PALE and behavior.detect_background:
             decode_all("black")
             notes.append("The pictures are white on a transparent background, which is taken for black.")
     if len(files) > 1 and all((chunk == pixels[0]).all() for chunk in _chunks(pixels)):

@@ -4,6 +4,7 @@ import os
 from collections.abc import Callable
 from pathlib import Path
 
+from anabranch.data.behavior import CURRENT, Behavior
 from anabranch.data.formats.content import Content, Reader
 from anabranch.data.formats.pictures.cifar import cifar_folders, read_cifar_folder
 from anabranch.data.formats.pictures.idx import idx_folders, read_idx_folder
@@ -19,7 +20,7 @@ _ARRAYS = {".npy", ".npz", ".csv", ".tsv", ".mat", ".h5", ".hdf5", ".parquet", "
 _NAMED = 3
 
 
-def read_folder(path: Path, labels: str | None = None, /) -> Content:
+def read_folder(path: Path, labels: str | None = None, /, *, behavior: Behavior = CURRENT) -> Content:
     """The data set in a folder, or in one below it: IDX files, batches of CIFAR, or pictures in classes.
 
     Raises:
@@ -45,7 +46,7 @@ def read_folder(path: Path, labels: str | None = None, /) -> Content:
         place, read = found[0]
         return read(place, labels)
     if has_pictures(path):
-        return read_picture_folder(path, labels)
+        return read_picture_folder(path, labels, behavior=behavior)
     raise _nothing(path)
 
 

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import numpy as np
 
+from anabranch.data.behavior import CURRENT, Behavior
 from anabranch.data.formats.content import Content
 from anabranch.data.formats.pictures.picture_names import (
     Pictures,
@@ -27,7 +28,7 @@ _PARTS = {
 _NAMED = 5  # of the files that are not used
 
 
-def read_picture_folder(path: Path, labels: str | None = None, /) -> Content:
+def read_picture_folder(path: Path, labels: str | None = None, /, *, behavior: Behavior = CURRENT) -> Content:
     """Pictures [n, h, w] or [n, 3, h, w], as `read_pictures` gives them, with the names of their subfolders as labels.
 
     They are in the order of their names. Pictures that lie in no subfolder, or all in one, have no labels. Where a
@@ -50,7 +51,7 @@ def read_picture_folder(path: Path, labels: str | None = None, /) -> Content:
         raise UsageError(f"there are no pictures in {train.folder}: put them there, in a subfolder for each class.")
     test, notes = _held_out(train, parts)
     notes += _unused(path, list(parts.values()) or [top], [*train.others, *(test.others if test else [])])
-    x, said = read_pictures([*train.files, *(test.files if test else [])], path)
+    x, said = read_pictures([*train.files, *(test.files if test else [])], path, behavior=behavior)
     y = _labels(train, notes)
     y_test = None if test is None or y is None else np.array(test.classes)
     n = len(train.files)

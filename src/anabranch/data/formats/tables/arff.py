@@ -4,6 +4,7 @@ import re
 from itertools import chain
 from pathlib import Path
 
+from anabranch.data.behavior import CURRENT, Behavior
 from anabranch.data.formats.content import Content, Schema
 from anabranch.data.formats.tables.delimited import read_table
 from anabranch.data.formats.tables.layout import lines_of
@@ -14,7 +15,9 @@ _DATA = re.compile(r"\s*@data\b", re.IGNORECASE)
 _ROW = re.compile(r"\s*[^\s%]")
 
 
-def read_arff(path: Path, labels: str | None = None, schema: Schema | None = None, /) -> Content:
+def read_arff(
+    path: Path, labels: str | None = None, schema: Schema | None = None, /, *, behavior: Behavior = CURRENT
+) -> Content:
     """Features and labels, as `read_table` reads them: SciPy's reader knows no quoted classes, and no lines.
 
     Raises:
@@ -27,4 +30,4 @@ def read_arff(path: Path, labels: str | None = None, schema: Schema | None = Non
             raise DataError(f"{path} is no ARFF file, for it has no line @data: save it again, or as CSV.")
         if next((line for line in lines if _ROW.match(line)), "").lstrip().startswith("{"):
             raise DataError(f"{path} is a sparse ARFF file: save it with Weka's filter SparseToNonSparse, or as CSV.")
-    return read_table(path, labels, schema)
+    return read_table(path, labels, schema, behavior=behavior)

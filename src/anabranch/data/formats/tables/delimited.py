@@ -12,6 +12,7 @@ from typing import IO, Any
 import numpy as np
 import pandas as pd
 
+from anabranch.data.behavior import CURRENT, Behavior
 from anabranch.data.encoding import Words
 from anabranch.data.formats.content import Content, Header, Schema, TableReader
 from anabranch.data.formats.tables import roles
@@ -43,6 +44,8 @@ def read_table(
     schema: Schema | None = None,
     /,
     detect: Callable[[str], TableLayout] = detect,
+    *,
+    behavior: Behavior = CURRENT,
 ) -> Content:
     """Features and labels of a table of text, which may be compressed with gzip, bzip2, xz or zip.
 
@@ -60,7 +63,7 @@ def read_table(
         for encoding in _encodings(marked):
             try:
                 written = _Written(path, encoding, detect)
-                found = content(written.table(), labels, schema, _opened)
+                found = content(written.table(), labels, schema, _opened, behavior)
             except UnicodeDecodeError:
                 continue
             origin = Origin("line", written.lines(len(found.x)))
@@ -107,9 +110,9 @@ def _encoding(path: Path) -> str:
     raise DataError(f"{path} has letters of several encodings: save it again as UTF-8.")
 
 
-def with_header(header: Header) -> TableReader:
+def with_header(header: Header, behavior: Behavior = CURRENT) -> TableReader:
     """The reader of tables that are said to have names, or none."""
-    return partial(read_table, detect=partial(detect, header=header))
+    return partial(read_table, detect=partial(detect, header=header), behavior=behavior)
 
 
 def _encodings(marked: str) -> tuple[str, ...]:

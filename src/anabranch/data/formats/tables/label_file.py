@@ -7,10 +7,11 @@ from pathlib import Path
 
 import numpy as np
 
+from anabranch.data.behavior import Behavior
 from anabranch.data.formats.arrays.choice import NO_LABELS
 from anabranch.data.formats.arrays.sidecars import labels_beside
 from anabranch.data.formats.arrays.stored import Stored
-from anabranch.data.formats.content import Content, Schema, is_earlier
+from anabranch.data.formats.content import Content, Schema
 from anabranch.data.formats.tables import roles
 from anabranch.data.formats.tables.table import Table
 from anabranch.data.tensors import Array
@@ -19,7 +20,7 @@ from anabranch.errors import AnabranchError, DataError
 Opener = Callable[[Path], Table]
 
 
-def content(table: Table, labels: str | None, schema: Schema | None, opened: Opener) -> Content:
+def content(table: Table, labels: str | None, schema: Schema | None, opened: Opener, behavior: Behavior) -> Content:
     """As `roles.content`; but where the labels are in another file, all columns of `table` are features.
 
     That is the file that `labels` names, or, beside a table without labels of its own, one with a usual name and as
@@ -29,7 +30,7 @@ def content(table: Table, labels: str | None, schema: Schema | None, opened: Ope
         DataError, UsageError: as `roles.content`; or the two files number their rows otherwise.
     """
     opened, notes = cache(opened), list[str]()
-    file = _file(table, labels, schema, opened, notes)
+    file = _file(table, labels, schema, opened, notes) if labels is not None or behavior.find_sidecars else None
     y = None if file is None else _labels(opened(file), table)
     if file is not None and labels is None:
         use, why = ("used", " as its labels") if y is not None else ("not used", ", which has several columns")
@@ -59,7 +60,7 @@ def _file(table: Table, labels: str | None, schema: Schema | None, opened: Opene
     if labels is not None:
         file = table.path.parent / labels
         return file if file.is_file() and labels not in (table.names or ()) else None
-    if is_earlier() or (schema is not None and (schema.label_column or schema.width)) or roles.has_labels(table):
+    if (schema is not None and (schema.label_column or schema.width)) or roles.has_labels(table):
         return None
 
     def header(path: Path) -> Stored:

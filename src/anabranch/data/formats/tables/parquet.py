@@ -7,6 +7,7 @@ from typing import Any
 
 import pandas as pd
 
+from anabranch.data.behavior import CURRENT, Behavior
 from anabranch.data.formats.content import Content, Schema
 from anabranch.data.formats.tables.label_file import content
 from anabranch.data.formats.tables.table import Table, shrunk
@@ -14,15 +15,17 @@ from anabranch.data.formats.tables.text import reading
 from anabranch.errors import DataError, UsageError
 
 
-def read_parquet(path: Path, labels: str | None = None, schema: Schema | None = None, /) -> Content:
-    """Features and labels of a table; `beside.content` says where they are.
+def read_parquet(
+    path: Path, labels: str | None = None, schema: Schema | None = None, /, *, behavior: Behavior = CURRENT
+) -> Content:
+    """Features and labels of a table; `label_file.content` says where they are.
 
     Raises:
         DataError: a cell is missing, a column holds no numbers, or the file is damaged.
         UsageError: pyarrow is not installed, the file cannot be read, or it is not clear which column holds the labels.
     """
     index = list[str]()
-    found = content(_opened(path, labels, index), labels, schema, _opened)
+    found = content(_opened(path, labels, index), labels, schema, _opened, behavior)
     notes = [
         f"{path} has '{name}' as the index of its rows, which is left out: save table.reset_index() if it is a feature."
         for name in index

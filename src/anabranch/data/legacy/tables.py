@@ -1,6 +1,6 @@
-"""How runs that began by rules 2 read their tables of text: line by line, and without those that begin as comments do.
+"""Layout detection of text tables under rules 1 and 3: line by line, skipping every line that starts like a comment.
 
-Such a run goes on with the rows from which it has learnt, and is judged by them.
+A run that started under these rules is resumed and evaluated on the rows that it was trained on.
 """
 
 import re
@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path
 
+from anabranch.data.behavior import CURRENT, Behavior
 from anabranch.data.formats.content import Content, Schema
 from anabranch.data.formats.tables import delimited
 from anabranch.data.formats.tables.header import counts_columns
@@ -24,14 +25,16 @@ _ATTRIBUTE = re.compile(r"@attribute\s+(?:'([^']*)'|\"([^\"]*)\"|([^\s{]+))", re
 _ENOUGH = 200  # rows that are looked at
 
 
-def read_table(path: Path, labels: str | None = None, schema: Schema | None = None, /) -> Content:
-    """As `delimited.read_table`."""
-    return delimited.read_table(path, labels, schema, detect=detect)
+def read_table(
+    path: Path, labels: str | None = None, schema: Schema | None = None, /, *, behavior: Behavior = CURRENT
+) -> Content:
+    """Read a text table whose layout is detected line by line."""
+    return delimited.read_table(path, labels, schema, detect=detect, behavior=behavior)
 
 
 @dataclass(frozen=True)
-class _FormerLayout(TableLayout):
-    """One whose comments are known by their first sign alone."""
+class _LegacyLayout(TableLayout):
+    """A layout in which comments are recognized by their first character alone."""
 
     def rows_of(self, blocks: Iterable[str], passed: list[str], starts: object = None) -> Iterator[str]:  # noqa: ARG002
         return (_without_comments(block, self.separator) for block in blocks)
@@ -69,7 +72,7 @@ def detect(text: str) -> TableLayout:
     body = [cell for _, cells in rows[begin:] for cell in cells]
     decimal = "," if decimal_signs(body) == {","} else "."
     cells = max((len(cells) for _, cells in rows), default=0)
-    return _FormerLayout(separator, quote, decimal, width, cells, names, before, notes=notes)
+    return _LegacyLayout(separator, quote, decimal, width, cells, names, before, notes=notes)
 
 
 def _best(separators: Sequence[str], lines: list[str], quote: str) -> tuple[str, list[tuple[int, list[str]]]]:

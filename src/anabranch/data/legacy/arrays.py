@@ -1,6 +1,6 @@
-"""How release 0.1.0 read and scaled data where it is done otherwise now: a run that began so goes on so.
+"""Array readers and scaling of release 0.1.0, for runs that started under it.
 
-It knew arrays by four names alone, numbered classes by their labels, and scaled by the type of what is stored.
+That release knew four array names, used labels as class indices, and scaled features by their stored type.
 """
 
 from dataclasses import replace
@@ -17,8 +17,8 @@ from anabranch.data.scaling import Scaling, affine
 from anabranch.data.tensors import Array
 from anabranch.errors import DataError
 
-ENDINGS = (".npz", ".npy", ".mat")
-_MAPPED_BYTES = 256 << 20  # files of more were left on the disk
+SUFFIXES = (".npz", ".npy", ".mat")
+_MAPPED_BYTES = 256 << 20  # larger files were memory-mapped
 _ROLES = {
     "x": ("x", "x_train", "xtrain"),
     "y": ("y", "y_train", "ytrain"),
@@ -27,16 +27,12 @@ _ROLES = {
 }
 
 
-def read_formerly(path: Path, *, regression: bool = False) -> Parts:
-    """What release 0.1.0 found in a file of one of `ENDINGS`; `regression` as for `from_arrays`.
-
-    Raises:
-        DataError: the file has changed since: it cannot be read so.
-    """
+def read_legacy_arrays(path: Path, *, regression: bool = False) -> Parts:
+    """Read a file with one of `SUFFIXES` as release 0.1.0 did. See `from_arrays` for `regression`."""
     try:
-        found, mapped = _arrays(path)
-        x, y, x_test, y_test = (_of_role(found, names) for names in _ROLES.values())
-    except Exception as error:  # what a damaged file does to its library is anybody's guess
+        arrays, mapped = _arrays(path)
+        x, y, x_test, y_test = (_of_role(arrays, names) for names in _ROLES.values())
+    except Exception as error:  # libraries raise all kinds of errors for damaged files
         raise DataError(f"{path} is no longer what the run has learnt from ({type(error).__name__}).") from error
     if x is None:
         raise DataError(f"{path} is no longer what the run has learnt from: it holds no features 'x'.")
@@ -48,7 +44,7 @@ def read_formerly(path: Path, *, regression: bool = False) -> Parts:
 
 
 def _arrays(path: Path) -> tuple[dict[str, Array], bool]:
-    """By their names; and whether they stay on the disk."""
+    """Return the arrays of a file by name, and whether they are memory-mapped."""
     if path.suffix.lower() == ".npz":
         with np.load(path, allow_pickle=False) as archive:
             known = {name for names in _ROLES.values() for name in names}
@@ -58,9 +54,9 @@ def _arrays(path: Path) -> tuple[dict[str, Array], bool]:
 
         return {name: value for name, value in scipy.io.loadmat(path).items() if not name.startswith("__")}, False
     mapped = path.stat().st_size > _MAPPED_BYTES
-    found = {"x": np.load(path, mmap_mode="c" if mapped else None, allow_pickle=False)}
+    arrays = {"x": np.load(path, mmap_mode="c" if mapped else None, allow_pickle=False)}
     labels = path.with_suffix(".labels.npy")
-    return found | ({"y": np.load(labels, allow_pickle=False)} if labels.is_file() else {}), mapped
+    return arrays | ({"y": np.load(labels, allow_pickle=False)} if labels.is_file() else {}), mapped
 
 
 def _of_role(arrays: dict[str, Array], names: tuple[str, ...]) -> Array | None:
@@ -68,7 +64,7 @@ def _of_role(arrays: dict[str, Array], names: tuple[str, ...]) -> Array | None:
 
 
 def _counted_from_one(parts: Parts) -> Parts:
-    """With labels of MATLAB from 0, where none of them is 0."""
+    """Shift MATLAB labels to start at 0, unless one of them is 0 already."""
     both = [part for part in (parts.train, parts.test) if part is not None]
     labels = [part.labels for part in both if part.labels is not None and len(part.labels)]
     if not labels or min(int(label.min()) for label in labels) < 1:
@@ -76,25 +72,25 @@ def _counted_from_one(parts: Parts) -> Parts:
     names = tuple(map(str, range(1, max(int(label.max()) for label in labels) + 1)))
     train, test = (part and _lowered(part) for part in (parts.train, parts.test))
     assert train is not None  # for the type checker
-    return replace(parts, train=train, test=test, class_names=names)
+    return replace(parts, train=train, test=test, metadata=replace(parts.metadata, class_names=names))
 
 
 def _lowered(part: Examples) -> Examples:
     return replace(part, labels=None if part.labels is None else part.labels - 1)
 
 
-def former_scaling(train: Examples) -> Scaling:
-    """Of whole numbers, unscaled: bytes were divided by 255 whatever they held, all others by their maximum."""
+def fit_legacy_scaling(train: Examples) -> Scaling:
+    """Fit the scaling of release 0.1.0: bytes are divided by 255, and other integers by their maximum."""
     if train.features.dtype == torch.uint8:
         return affine(1 / 255)
     largest = max(float(batch.x.max()) for batch in train.chunks(dtype=torch.float64))
     return affine(1 / largest if largest > 0 else 1.0)
 
 
-def formerly_scaled(dataset: Dataset) -> Dataset:
-    """`dataset`, whose numbers are scaled anew from what is stored."""
+def apply_legacy_scaling(dataset: Dataset) -> Dataset:
+    """Replace the scaling of `dataset` with that of release 0.1.0."""
     train, test = _stored(dataset.train), _stored(dataset.test)
-    scaling = former_scaling(train)
+    scaling = fit_legacy_scaling(train)
     own = dataset.preparation
     preparation = own and Preparation(scaling, own.class_names, own.says, own.notes)
     return replace(dataset, train=scaling.apply(train), test=scaling.apply(test), preparation=preparation)

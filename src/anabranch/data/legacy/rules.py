@@ -1,0 +1,41 @@
+"""Translation of the `rules` version that a run stores into named settings."""
+
+from dataclasses import replace
+from typing import Literal
+
+from anabranch.data.behavior import CURRENT, Behavior
+
+Rules = Literal[1, 2, 3]
+"""Version of the rules that read files, number classes, scale features and choose defaults.
+
+The numbers are not in chronological order: 1 is release 0.1.0, 2 is this release, and 3 lies between them.
+"""
+TODAY: Rules = 2
+
+_INTERMEDIATE = Behavior(
+    line_by_line_tables=True,
+    find_sidecars=False,
+    reject_unclear_layout=False,
+    matlab_text_arrays=False,
+    exact_deep_images=False,
+    detect_background=False,
+    use_column_names=False,
+    scale_wide_integers="never",
+)
+_FIRST_RELEASE = replace(
+    _INTERMEDIATE,
+    fixed_array_names=True,
+    raw_labels=True,
+    scale_wide_integers="always",
+    scaling_by_dtype=True,
+    minimum_batch=False,
+    table_layers=False,
+    suited_steps=False,
+)
+
+
+def translate_rules(rules: Rules) -> Behavior:
+    """Return the settings that a `rules` version stands for."""
+    if rules == TODAY:
+        return CURRENT
+    return _FIRST_RELEASE if rules == 1 else _INTERMEDIATE
