@@ -71,6 +71,11 @@ class Parts:
     regressed: bool = False
     stored: torch.dtype | None = None
 
+    @property
+    def image_shape(self) -> ImageShape:
+        """Image size in pixels, for programs that call an entry of the public `SOURCES`."""
+        return self.metadata.image_shape
+
 
 def from_arrays(
     x: Array,
