@@ -232,12 +232,7 @@ def watched(dataset: Dataset, fraction: float, seed: int) -> Dataset:
 
 
 def split(examples: Examples, seed: int, fraction: float, stream: int = _SPLIT_STREAM) -> tuple[Examples, Examples]:
-    """A random split into training and held-out part that depends on `seed` alone; both keep the order of the rows.
-
-    Raises:
-        UsageError: `fraction` is not between 0 and 1.
-        DataError: fewer than two examples.
-    """
+    """A random split into training and held-out part that depends on `seed` alone; both keep the order of the rows."""
     held = "test" if stream == _SPLIT_STREAM else "validation"
     if not 0 < fraction < 1:
         raise UsageError(f"the {held} fraction is {fraction}: it must be above 0 and below 1.")

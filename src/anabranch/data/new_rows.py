@@ -9,7 +9,7 @@ import numpy as np
 
 from anabranch.data.formats.catalogue import NAMED, OF_TEXT, content_of, ending
 from anabranch.data.formats.content import Content, Header, Schema
-from anabranch.data.formats.pictures.picture_names import is_picture
+from anabranch.data.formats.pictures.files import is_picture
 from anabranch.data.lazy.samples import array_of
 from anabranch.data.program.frames import frame_content, is_frame
 from anabranch.data.sources import SOURCES, existing

@@ -91,9 +91,6 @@ def from_arrays(
 
     Labels are the classes' own numbers, from 0. In a `regression` y may be [n, ...]; it keeps its values, unless they
     could be classes: see `number_classes`.
-
-    Raises:
-        DataError: an array holds no real numbers, has a wrong shape or count, or belongs to a missing one.
     """
     regression = regression and not all(number_classes(labels) for labels in (y, y_test) if labels is not None)
     if regression and y is not None and y_test is not None and "f" in (y.dtype.kind, y_test.dtype.kind):
@@ -205,9 +202,6 @@ def alike(train: Examples, test: Examples | None, kind: Kind, what: str) -> tupl
     """The same numbers in one type, whatever type they came in, for networks differ by the last bits of their inputs.
 
     Pictures of whole numbers from 0 to 255 become bytes, which take the least memory; bytes of a table become numbers.
-
-    Raises:
-        DataError: only one of the parts is scaled already.
     """
     both = [part for part in (train, test) if part is not None and len(part)]
     if any(part.mapped for part in both):

@@ -144,11 +144,7 @@ def load_unscaled(
 
 @contextmanager
 def in_memory(name: str) -> Iterator[None]:
-    """Say that the data are too large, where they are: no model has been made yet, which could be smaller.
-
-    Raises:
-        UsageError: there is not enough memory.
-    """
+    """Say that the data are too large, where they are: no model has been made yet, which could be smaller."""
     try:
         yield
     except (MemoryError, RuntimeError) as error:
@@ -196,11 +192,7 @@ def _read_path(path: Path, config: DataConfig) -> Parts:
 
 
 def existing(name: str) -> Path:
-    """The file or folder that this names.
-
-    Raises:
-        UsageError: there is none; perhaps it was meant to be a data set's name.
-    """
+    """The file or folder that this names."""
     path = _expanded(name)
     separators = {os.sep, os.altsep} - {None}
     looks_like_path = path.suffix.lower() in FORMATS or any(sign in name for sign in separators if sign)

@@ -5,8 +5,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from anabranch.data.formats.arrays.found import in_layout
-from anabranch.data.formats.arrays.layout import channels_first, examples_first
+from anabranch.data.formats.arrays.layout import channels_first, examples_first, in_layout
 from anabranch.data.legacy.rules import translate_rules
 from anabranch.errors import DataError
 

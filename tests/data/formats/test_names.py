@@ -6,9 +6,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from anabranch.data.formats.arrays.choice import choose
-from anabranch.data.formats.arrays.found import content_of
-from anabranch.data.formats.arrays.names import meaning
+from anabranch.data.formats.arrays.choice import choose, meaning
+from anabranch.data.formats.arrays.layout import content_of
 from anabranch.data.formats.arrays.stored import Arrays, stored
 from anabranch.errors import DataError, UsageError
 

@@ -13,8 +13,7 @@ from sklearn.datasets import dump_svmlight_file
 
 from anabranch.data.formats.catalogue import REFUSED, content_of
 from anabranch.data.formats.tables import svmlight
-from anabranch.data.formats.tables.arff import read_arff
-from anabranch.data.formats.tables.delimited import read_table
+from anabranch.data.formats.tables.delimited import read_arff, read_table
 from anabranch.data.formats.tables.parquet import read_parquet
 from anabranch.data.formats.tables.svmlight import read_svmlight
 from anabranch.errors import DataError, UsageError

@@ -15,7 +15,7 @@ from PIL import Image
 
 from anabranch.data.formats.pictures import decode
 from anabranch.data.formats.pictures.decode import read_pictures
-from anabranch.data.formats.pictures.picture_names import SUFFIXES
+from anabranch.data.formats.pictures.files import SUFFIXES
 from anabranch.data.legacy.rules import translate_rules
 from anabranch.errors import DataError, UsageError
 

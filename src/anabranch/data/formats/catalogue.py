@@ -13,8 +13,7 @@ from anabranch.data.formats.arrays.torch_files import read_safetensors, read_tor
 from anabranch.data.formats.content import Content, Header, Reader, Schema, TableReader
 from anabranch.data.formats.pictures.cifar import is_cifar, read_cifar_file
 from anabranch.data.formats.pictures.folder import read_folder
-from anabranch.data.formats.pictures.idx import read_idx_file
-from anabranch.data.formats.pictures.idx_names import is_idx
+from anabranch.data.formats.pictures.idx import is_idx, read_idx_file
 from anabranch.errors import UsageError, flag
 
 _PANDAS = "pandas.{reader}({{name!r}}).to_csv('data.csv', index=False)"
@@ -65,7 +64,7 @@ def _table_readers(behavior: Behavior) -> dict[str, TableReader]:
     return {
         **dict.fromkeys(OF_TEXT, _lazy_reader(text_module, "read_table", behavior=behavior)),
         **dict.fromkeys((".parquet", ".feather", ".arrow"), read_parquet),
-        ".arff": _lazy_reader("formats.tables.arff", "read_arff", behavior=behavior),
+        ".arff": _lazy_reader("formats.tables.delimited", "read_arff", behavior=behavior),
     }
 
 
@@ -118,7 +117,7 @@ def content_of(
         return reader(path, labels)
     if ending(path) in REFUSED:
         raise UsageError(REFUSED[ending(path)].format(path=path, name=str(path)))
-    from anabranch.data.formats.tables.unnamed import read_unnamed  # imports pandas
+    from anabranch.data.formats.tables.delimited import read_unnamed  # imports pandas
 
     if (content := read_unnamed(path, labels, behavior=behavior)) is not None:
         return content

@@ -13,9 +13,9 @@ from pathlib import Path
 from anabranch.data.behavior import CURRENT, Behavior
 from anabranch.data.formats.content import Content, Schema
 from anabranch.data.formats.tables import delimited
-from anabranch.data.formats.tables.header import counts_columns
-from anabranch.data.formats.tables.layout import BLANKS, TableLayout, lines_of, records, trimmed
+from anabranch.data.formats.tables.detection import counts_columns
 from anabranch.data.formats.tables.numerals import decimal_signs, is_missing, is_number
+from anabranch.data.formats.tables.text import BLANKS, TableLayout, lines_of, records, trimmed
 
 _SEPARATORS = ("\t", ";", ",", "|", BLANKS)
 _EXCEL = re.compile(r'"?sep=(.)"?[;,\t]*\n', re.IGNORECASE)

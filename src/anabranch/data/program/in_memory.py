@@ -1,4 +1,4 @@
-"""Data as a Python program has them: arrays, tensors, data sets of PyTorch, or of ours, or their names."""
+"""Conversion of the data that a program passes to a `Dataset`: arrays, tensors, frames, PyTorch data sets or paths."""
 
 from collections.abc import Callable, Sequence, Sized
 from dataclasses import replace
@@ -33,7 +33,7 @@ from anabranch.data.sources import read
 from anabranch.data.tensors import Array
 from anabranch.errors import DataError, UsageError, flag
 
-# The arrays of what a program gives as data; or what stands for them, where they are not to be copied into memory.
+# Extraction of arrays. Data that are not to be copied into memory are represented by an `Unread` placeholder.
 
 
 def of_torch(dataset: TorchDataset[Any] | Items, what: str, seed: int, *, anew: bool) -> tuple[Array, Array | None]:
@@ -45,10 +45,6 @@ def of_torch(dataset: TorchDataset[Any] | Items, what: str, seed: int, *, anew: 
         seed: of the chance of its items.
         anew: whether items are to be asked for again in every epoch; tensors that are only indexed need not be, and
             streams, and what is collated or drawn in a way of its own, always are.
-
-    Raises:
-        UsageError: it has no length.
-        DataError: as `Items.blocks`.
     """
     if isinstance(dataset, Items):
         items = dataset
@@ -74,10 +70,6 @@ def of_pair(x: Any, y: Any, what: str, *, mapped: bool) -> tuple[Array, Array | 
         y: labels, or None.
         what: names them in messages.
         mapped: whether features that are mapped from a file stay there, however small.
-
-    Raises:
-        DataError: the arrays have different lengths.
-        ValueError, TypeError, NotImplementedError: they cannot be made arrays.
     """
     labels = None if y is None else array_of(y)
     if isinstance(x, dict) or (isinstance(x, tuple) and _side_by_side(x, labels)):
@@ -120,7 +112,7 @@ def _is_mapped(x: Any) -> bool:
     return isinstance(x, np.memmap) and getattr(x, "_mmap", None) is not None
 
 
-# What data that are read batch by batch cannot have, and how their training and test parts go together.
+# Restrictions on data that are read batch by batch, and the matching of their training and test splits.
 
 
 def _check_limits(x: Array, config: DataConfig, *, tested: bool) -> Scale:
@@ -396,11 +388,7 @@ def _as_column(x: Array) -> Array:
 
 
 def _with_ids(dataset: Dataset, find_ids: FindIds) -> Dataset:
-    """Mark the features of a loaded data set as ids if the module takes them so.
-
-    Raises:
-        UsageError: loading has already scaled or rounded the ids.
-    """
+    """Mark the features of a loaded data set as ids if the module takes them so."""
     train, preparation = dataset.train, dataset.preparation
     scaling = preparation.scaling if preparation else Scaling(train.scale, train.shift)
     if train.ids or scaling.binary:

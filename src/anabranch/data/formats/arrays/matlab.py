@@ -11,8 +11,8 @@ import numpy as np
 
 from anabranch.data.behavior import CURRENT, Behavior
 from anabranch.data.formats.arrays.choice import NO_LABELS, says_features
-from anabranch.data.formats.arrays.found import content_of
 from anabranch.data.formats.arrays.hdf5 import is_hdf5, read_hdf5
+from anabranch.data.formats.arrays.layout import content_of
 from anabranch.data.formats.arrays.stored import Arrays, Kind, Stored, of_matlab, reading, stored
 from anabranch.data.formats.content import Content
 from anabranch.data.tensors import Array

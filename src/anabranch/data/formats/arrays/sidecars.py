@@ -4,8 +4,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from anabranch.data.formats.arrays.choice import NO_LABELS, is_column, rows_fit
-from anabranch.data.formats.arrays.names import Meaning, meaning, plain, says_labels
+from anabranch.data.formats.arrays.choice import NO_LABELS, Meaning, is_column, meaning, plain, rows_fit, says_labels
 from anabranch.data.formats.arrays.stored import Stored, listed
 from anabranch.errors import DataError, UsageError, flag
 

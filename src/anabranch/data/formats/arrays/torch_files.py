@@ -16,7 +16,7 @@ from torch.utils.data import TensorDataset
 
 from anabranch.data.behavior import CURRENT, Behavior
 from anabranch.data.formats.arrays.choice import in_order
-from anabranch.data.formats.arrays.found import content_of, with_others
+from anabranch.data.formats.arrays.layout import content_of, with_others
 from anabranch.data.formats.arrays.numpy_files import MAP_ABOVE_BYTES
 from anabranch.data.formats.arrays.stored import Arrays, Stored, reading, shapes, stored
 from anabranch.data.formats.content import Content

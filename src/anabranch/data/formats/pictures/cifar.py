@@ -10,8 +10,7 @@ from pathlib import Path
 import numpy as np
 
 from anabranch.data.formats.content import Content
-from anabranch.data.formats.pictures.packed import beginning, unpacked
-from anabranch.data.formats.pictures.picture_names import subfolders
+from anabranch.data.formats.pictures.files import beginning, subfolders, unpacked
 from anabranch.data.tensors import Array
 from anabranch.errors import DataError, UsageError, flag
 

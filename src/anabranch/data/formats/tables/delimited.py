@@ -1,11 +1,16 @@
-"""Tables of text: `.csv`, `.tsv`, `.txt`, `.data` and their like, as people, spreadsheets and programs save them."""
+"""Readers for text tables: `.csv`, `.tsv`, `.txt`, `.data` and Weka's `.arff`.
 
+`read_unnamed` recognizes text whose extension does not identify a format, such as the files of UCI (`.tra`), LIBSVM
+(`.t` or no extension) and the UCR archive.
+"""
+
+import re
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import replace
 from functools import cache, partial
-from itertools import chain
+from itertools import chain, islice
 from pathlib import Path
 from typing import IO, Any
 
@@ -14,14 +19,25 @@ import pandas as pd
 
 from anabranch.data.behavior import CURRENT, Behavior
 from anabranch.data.encoding import Words
-from anabranch.data.formats.content import Content, Header, Schema, TableReader
+from anabranch.data.formats.content import Content, Header, Reader, Schema, TableReader
 from anabranch.data.formats.tables import roles
 from anabranch.data.formats.tables.detection import detect
-from anabranch.data.formats.tables.label_file import content
-from anabranch.data.formats.tables.layout import TableLayout, lines_of, records, trimmed
 from anabranch.data.formats.tables.numerals import is_number
+from anabranch.data.formats.tables.roles import extract_with_sidecar
+from anabranch.data.formats.tables.svmlight import read_svmlight
 from anabranch.data.formats.tables.table import Table, shrunk
-from anabranch.data.formats.tables.text import BLOCK, LEGACY, blocks, encoding_of, reading, uncompressed
+from anabranch.data.formats.tables.text import (
+    BLOCK,
+    LEGACY,
+    TableLayout,
+    blocks,
+    encoding_of,
+    lines_of,
+    reading,
+    records,
+    trimmed,
+    uncompressed,
+)
 from anabranch.data.progress import with_progress
 from anabranch.data.spelling import places
 from anabranch.data.tensors import Array, Origin
@@ -52,10 +68,6 @@ def read_table(
     What parts the cells, the decimal sign, the header and the encoding are found out from the file. Empty rows, titles
     above the header, comments and what stands below the rows are passed over. `roles.content` says which columns hold
     the labels and the features.
-
-    Raises:
-        DataError: a cell is missing or no number, a row has another length, or the file is damaged; with its place.
-        UsageError: the file cannot be read, or it is not clear which column holds the labels.
     """
     with reading(path):
         with uncompressed(path) as file:
@@ -63,7 +75,7 @@ def read_table(
         for encoding in _encodings(marked):
             try:
                 written = _Written(path, encoding, detect)
-                found = content(written.table(), labels, schema, _opened, behavior)
+                found = extract_with_sidecar(written.table(), labels, schema, _opened, behavior)
             except UnicodeDecodeError:
                 continue
             origin = Origin("line", written.lines(len(found.x)))
@@ -126,11 +138,7 @@ def _opened(path: Path) -> Table:
 
 
 def _with_doubts(found: Content, path: Path, encoding: str) -> Content:
-    """The same with a note that the labels' letters are a guess.
-
-    Raises:
-        DataError: some of them are UTF-8 all the same.
-    """
+    """The same with a note that the labels' letters are a guess."""
     strange = [] if found.y is None else sorted(each for each in set(found.y.tolist()) if not str(each).isascii())
     for label in strange:
         with suppress(UnicodeError):
@@ -229,11 +237,7 @@ class _Written:
         yield from text
 
     def table(self) -> Table:
-        """All rows.
-
-        Raises:
-            DataError: one has more or fewer cells than the header, or than all others.
-        """
+        """All rows."""
         layout = self._layout
         self.place(0)  # where all rows are shorter than the header
         frames = list(self._parsed({}))
@@ -318,11 +322,7 @@ class _Written:
             return np.array([first + at for at, _ in records(lines, self._layout.separator, self._layout.quote)])
 
     def place(self, row: int | None) -> str:
-        """The line in which a row is, counted from 1 as editors do; with None only the rows are looked at.
-
-        Raises:
-            DataError: this row, or any for None, has more or fewer cells than others.
-        """
+        """The line in which a row is, counted from 1 as editors do; with None only the rows are looked at."""
         layout = self._layout
         with uncompressed(self._path) as file:
             lines = (line for text in self._body(file) for line in lines_of(text))
@@ -346,3 +346,45 @@ class _Written:
 def _kind(dtype: Any) -> str:
     """What may not change within a column."""
     return "number" if dtype.kind in "iuf" else str(dtype.kind)
+
+
+_ARFF_DATA = re.compile(r"\s*@data\b", re.IGNORECASE)
+_ARFF_ROW = re.compile(r"\s*[^\s%]")
+
+
+def read_arff(
+    path: Path, labels: str | None = None, schema: Schema | None = None, /, *, behavior: Behavior = CURRENT
+) -> Content:
+    """Features and labels, as `read_table` reads them: SciPy's reader knows no quoted classes, and no lines."""
+    with reading(path), uncompressed(path) as file:
+        lines = chain.from_iterable(map(lines_of, blocks(file, "latin-1", path)))
+        if not any(_ARFF_DATA.match(line) for line in lines):
+            raise DataError(f"{path} is no ARFF file, for it has no line @data: save it again, or as CSV.")
+        if next((line for line in lines if _ARFF_ROW.match(line)), "").lstrip().startswith("{"):
+            raise DataError(f"{path} is a sparse ARFF file: save it with Weka's filter SparseToNonSparse, or as CSV.")
+    return read_table(path, labels, schema, behavior=behavior)
+
+
+_SVMLIGHT_LINE = re.compile(r"\s*[-+\d.,eE]+(?:\s+\d+:[-+\d.eE]+)+\s*(?:#.*)?")
+_SNIFFED_LINES = 20
+
+
+def read_unnamed(path: Path, labels: str | None = None, /, *, behavior: Behavior = CURRENT) -> Content | None:
+    """What is stored in `path`; None if it is no table of text."""
+    if (reader := _sniff_reader(path, behavior)) is None:
+        return None
+    of_ucr = labels is None and path.name.upper().endswith(("_TRAIN", "_TEST"))  # time series, behind their class
+    return reader(path, "first" if of_ucr else labels)
+
+
+def _sniff_reader(path: Path, behavior: Behavior) -> Reader | None:
+    try:
+        with uncompressed(path) as file:
+            first = next(blocks(file, encoding_of(file, path), path), "")
+    except (DataError, UnicodeDecodeError):
+        return None
+    lines = list(islice((line for line in lines_of(first) if line.strip()), _SNIFFED_LINES))
+    if lines and all(map(_SVMLIGHT_LINE.fullmatch, map(str.rstrip, lines))):
+        return read_svmlight
+    layout = detect("".join(lines))
+    return partial(read_table, behavior=behavior) if len(lines) > 2 and layout.width > 1 and layout.numeric else None

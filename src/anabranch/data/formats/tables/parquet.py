@@ -9,7 +9,7 @@ import pandas as pd
 
 from anabranch.data.behavior import CURRENT, Behavior
 from anabranch.data.formats.content import Content, Schema
-from anabranch.data.formats.tables.label_file import content
+from anabranch.data.formats.tables.roles import extract_with_sidecar
 from anabranch.data.formats.tables.table import Table, shrunk
 from anabranch.data.formats.tables.text import reading
 from anabranch.errors import DataError, UsageError
@@ -18,14 +18,14 @@ from anabranch.errors import DataError, UsageError
 def read_parquet(
     path: Path, labels: str | None = None, schema: Schema | None = None, /, *, behavior: Behavior = CURRENT
 ) -> Content:
-    """Features and labels of a table; `label_file.content` says where they are.
+    """Features and labels of a table; `roles.extract_with_sidecar` says where they are.
 
     Raises:
         DataError: a cell is missing, a column holds no numbers, or the file is damaged.
         UsageError: pyarrow is not installed, the file cannot be read, or it is not clear which column holds the labels.
     """
     index = list[str]()
-    found = content(_opened(path, labels, index), labels, schema, _opened, behavior)
+    found = extract_with_sidecar(_opened(path, labels, index), labels, schema, _opened, behavior)
     notes = [
         f"{path} has '{name}' as the index of its rows, which is left out: save table.reset_index() if it is a feature."
         for name in index

@@ -1,20 +1,29 @@
-"""Which column of a table holds the labels, which ones only number its rows, and which ones are features."""
+"""The roles of a table's columns: labels, row numbers and features.
+
+The labels may also be in a file of their own, such as `y_train.csv` beside `X_train.csv`.
+"""
 
 import difflib
 import re
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
+from functools import cache
+from pathlib import Path
 
 import numpy as np
 import pandas as pd
 
+from anabranch.data.behavior import Behavior
+from anabranch.data.formats.arrays.choice import NO_LABELS
+from anabranch.data.formats.arrays.sidecars import labels_beside
+from anabranch.data.formats.arrays.stored import Stored
 from anabranch.data.formats.content import Content, Schema
 from anabranch.data.formats.tables.numerals import is_date
 from anabranch.data.formats.tables.table import Table
 from anabranch.data.spelling import places
 from anabranch.data.tensors import Array
-from anabranch.errors import DataError, UsageError, flag
+from anabranch.errors import AnabranchError, DataError, UsageError, flag
 
 _LABELS = (
     *("label", "labels", "class", "classes", "target", "targets", "y", "species", "diagnosis", "variety", "outcome"),
@@ -48,10 +57,6 @@ def content(table: Table, labels: str | None, schema: Schema | None = None) -> C
 
     With the `schema` of a run, these columns are taken by their names, and no others; where all names are
     others, columns are found as above.
-
-    Raises:
-        DataError: the features are not numbers, a value is missing, or there is no row.
-        UsageError: there is no such column, or it is not clear which one holds the labels.
     """
     if not len(table) or not table.columns:
         raise DataError(f"{table.path} has no rows of values: save the table again.")
@@ -113,12 +118,7 @@ def _in_order(table: Table, columns: list[int], schema: Schema) -> list[str]:
 
 
 def _as_learnt(table: Table, labels: str | None, schema: Schema) -> Content:
-    """The columns from which a run has learnt, by their names, and its labels, if they are there.
-
-    Raises:
-        DataError: a column is missing, or a value in one.
-        UsageError: there is no column `labels`.
-    """
+    """The columns from which a run has learnt, by their names, and its labels, if they are there."""
     names = table.names or []
     found = places(schema.columns, names)
     for at, name in zip(found, schema.columns, strict=True):
@@ -243,11 +243,7 @@ def _named(table: Table, labels: str, option: str = "labels") -> int | None:
 
 
 def _guessed(table: Table, columns: list[int], *, plain: bool = True) -> tuple[int | None, str]:
-    """The column that must hold the labels, and what to say about it; `plain` features must be numbers.
-
-    Raises:
-        UsageError: several may, or none.
-    """
+    """The column that must hold the labels, and what to say about it; `plain` features must be numbers."""
     names = [_spoken(name) for name in table.names or []]
     called = sorted((at for at in columns if names and names[at] in _LABELS), key=lambda at: _LABELS.index(names[at]))
     if len(called) > 1:
@@ -378,3 +374,61 @@ def _choices(table: Table) -> str:
 
 def _list(table: Table, columns: list[int]) -> str:
     return " and ".join([", ".join(map(table.called, columns[:-1])), table.called(columns[-1])][len(columns) == 1 :])
+
+
+Opener = Callable[[Path], Table]
+
+
+def extract_with_sidecar(
+    table: Table, labels: str | None, schema: Schema | None, opened: Opener, behavior: Behavior
+) -> Content:
+    """Extract features and labels like `content`, but use all columns as features if another file has the labels.
+
+    That is the file that `labels` names, or, beside a table without labels of its own, one with a usual name and as
+    many rows.
+    """
+    opened, notes = cache(opened), list[str]()
+    file = _find_sidecar(table, labels, schema, opened, notes) if labels is not None or behavior.find_sidecars else None
+    y = None if file is None else _sidecar_labels(opened(file), table)
+    if file is not None and labels is None:
+        use, why = ("used", " as its labels") if y is not None else ("not used", ", which has several columns")
+        notes.append(f"{use} beside {table.path}: {file.name}{why}.")
+    elif file is not None and y is None:
+        raise DataError(f"{file} has several columns: leave that of the labels of {table.path} alone.")
+    extracted = content(table, labels if y is None else NO_LABELS, schema)
+    return replace(extracted, y=extracted.y if y is None else y, notes=(*extracted.notes, *notes))
+
+
+def _sidecar_labels(other: Table, table: Table) -> Array | None:
+    """The only column of the `other` table, beside one that numbers the rows as in `table`."""
+    numbers, others = numbering(table), numbering(other)
+    if len(other.columns) != len(others) + 1:
+        return None
+    if numbers and others and not np.array_equal(table.values(numbers[0]), other.values(others[0])):
+        raise DataError(f"{other.path} numbers its rows otherwise than {table.path}: bring both into one order.")
+    return other.values(next(at for at in other.columns if at not in others))
+
+
+def _find_sidecar(
+    table: Table, labels: str | None, schema: Schema | None, opened: Opener, notes: list[str]
+) -> Path | None:
+    """The file of the labels, if they are in one of their own."""
+    if labels is not None:
+        file = table.path.parent / labels
+        return file if file.is_file() and labels not in (table.names or ()) else None
+    if (schema is not None and (schema.label_column or schema.width)) or has_labels(table):
+        return None
+
+    def header(path: Path) -> Stored:
+        try:
+            return _size(opened(path))
+        except AnabranchError:  # it is none of ours
+            return Stored((0,), "objects", 0, lambda: np.empty(0))
+
+    return labels_beside(table.path, _size(table), header, None, notes)
+
+
+def _size(table: Table) -> Stored:
+    """Its rows and columns, without those that number the rows."""
+    width = len(table.columns) - len(numbering(table))
+    return Stored((len(table), width), "numbers", 0, lambda: np.empty(0))

@@ -1,17 +1,21 @@
-"""The text of a file, whatever its compression and its encoding."""
+"""Decompression and decoding of a text file, and its division into rows and cells by a `TableLayout`."""
 
 import bz2
 import codecs
+import csv
 import gzip
 import io
 import lzma
+import re
 import zipfile
 import zlib
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, cast
 
+from anabranch.data.formats.tables.numerals import any_number, is_number
 from anabranch.errors import DataError, UsageError
 
 BLOCK = 1 << 20
@@ -31,12 +35,7 @@ _WORKBOOK = "is an Excel workbook, whatever its name says: save it as CSV from E
 
 @contextmanager
 def reading(path: Path) -> Iterator[None]:
-    """Say in a sentence why a file cannot be read, where the system has no memory for it or gives no access.
-
-    Raises:
-        UsageError: that sentence.
-        DataError: the compressed file is damaged.
-    """
+    """Say in a sentence why a file cannot be read, where the system has no memory for it or gives no access."""
     try:
         yield
     except MemoryError as error:
@@ -59,11 +58,7 @@ def reading(path: Path) -> Iterator[None]:
 
 @contextmanager
 def uncompressed(path: Path) -> Iterator[IO[bytes]]:
-    """The bytes of a file; its first ones say how it is compressed, for names change on the way.
-
-    Raises:
-        DataError: a zip archive of several files, or a workbook.
-    """
+    """The bytes of a file; its first ones say how it is compressed, for names change on the way."""
     with ExitStack() as stack:
         raw = stack.enter_context(path.open("rb"))
         start = raw.read(8)
@@ -96,11 +91,7 @@ def _only_member(archive: zipfile.ZipFile, path: Path) -> zipfile.ZipInfo:
 
 
 def encoding_of(file: IO[bytes], path: Path) -> str:
-    """What the first bytes say about the encoding; UTF-8 where they say nothing. The file goes back to its start.
-
-    Raises:
-        DataError: these are no letters.
-    """
+    """What the first bytes say about the encoding; UTF-8 where they say nothing. The file goes back to its start."""
     start = file.read(4096)
     file.seek(0)
     for mark, encoding in _MARKS:
@@ -116,12 +107,7 @@ def encoding_of(file: IO[bytes], path: Path) -> str:
 
 
 def blocks(file: IO[bytes], encoding: str, path: Path) -> Iterator[str]:
-    """The text in blocks of whole lines, which end with LF whatever they end with in the file.
-
-    Raises:
-        UnicodeDecodeError: it has another encoding.
-        DataError: a line is too long for a row.
-    """
+    """The text in blocks of whole lines, which end with LF whatever they end with in the file."""
     decoder = io.IncrementalNewlineDecoder(codecs.getincrementaldecoder(encoding)(), translate=True)
     rest, line = list[str](), 1
     while read := file.read(BLOCK):
@@ -138,3 +124,128 @@ def blocks(file: IO[bytes], encoding: str, path: Path) -> Iterator[str]:
             )
     if last := "".join((*rest, decoder.decode(b"", final=True))):
         yield last
+
+
+BLANKS = r"\s+"
+SEPARATORS = (",", ";", "\t", "|", BLANKS)
+COMMENT = re.compile(r"(?:#|%|//|@)[ \t]*")  # its mark; or before a cell that is text, or one of Excel's errors
+
+Row = tuple[int, list[str]]
+"""The line in which a row begins, from 0, and its cells."""
+
+
+@dataclass(frozen=True)
+class TableLayout:
+    """How a table is written.
+
+    Attributes:
+        separator: of the cells.
+        quote: the mark around cells with separators.
+        decimal: the sign before decimals.
+        width: how many cells a row has, without empty ones at its end.
+        cells: how many it has with them.
+        names: of the columns, as the header has them; None where there is none.
+        before: how many lines precede the first row.
+        ragged: whether empty cells at the end of a row may be missing.
+        numeric: whether the first column has numbers: then no row begins with the mark of a comment.
+        notes: sentences about what was decided.
+        titles: lines above the rows that are neither names nor comments.
+        first_words: known of the first column: a last line with one of them alone is a row, and no footer.
+    """
+
+    separator: str = ","
+    quote: str = '"'
+    decimal: str = "."
+    width: int = 0
+    cells: int = 0
+    names: tuple[str, ...] | None = None
+    before: int = 0
+    ragged: bool = False
+    numeric: bool = False
+    notes: tuple[str, ...] = ()
+    titles: tuple[str, ...] = ()
+    first_words: tuple[str, ...] = ()
+
+    def is_comment(self, cells: Sequence[str]) -> bool:
+        """Whether cells are a comment, and no row: they begin with its mark, and are too many or too few for one.
+
+        So are those of a row that was commented out, where its first cell is a number behind the mark.
+        """
+        if not (mark := COMMENT.match(cells[0])):
+            return False
+        return len(trimmed(cells)) != self.width or (self.numeric and is_number(cells[0][mark.end() :]))
+
+    def is_idle(self, line: str) -> bool:
+        """Whether a line holds no row: it is empty, has separators only, or is a comment."""
+        parting = "" if self.separator == BLANKS else self.separator
+        there = line.strip(f" \t{self.quote}{parting}")
+        if not there or not COMMENT.match(there):
+            return not there
+        cells = next(records([line], self.separator, self.quote), (0, []))[1]
+        return not cells or self.is_comment(cells)
+
+    def rows_of(self, blocks: Iterable[str], passed: list[str], starts: list[int] | None = None) -> Iterator[str]:
+        """Whole lines, of which those that hold no row are empty now; within a cell of several lines all stay.
+
+        `passed` gets the comments among them, and `starts` the line in which each row begins, counted from 1.
+        """
+        begins = {"#", "%", "/", "@", " ", "\t", self.quote, self.separator}  # most lines are not looked at any further
+        parting = self.separator if self.separator == BLANKS else re.escape(self.separator)
+        opening, inside = re.compile(rf"(?:^|{parting}) *{self.quote}"), False
+        first = self.before + 1
+        for block in blocks:
+            lines = block.split("\n")
+            for at, line in enumerate(lines):
+                if not inside and line[:1] in begins and self.is_idle(line):
+                    passed += [line.strip()] if COMMENT.match(line.lstrip()) else []
+                    lines[at] = ""
+                    continue
+                if starts is not None and line and not inside:
+                    starts.append(first + at)
+                if self.quote in line and line.count(self.quote) % 2:
+                    inside = not inside and bool(opening.search(line))
+            first += len(lines) - 1
+            yield "\n".join(lines)
+
+    def without_footer(self, block: str) -> tuple[str, list[str]]:
+        """The last lines of a file without what stands below the rows, such as a source; and that."""
+        lines, footer = block.split("\n"), list[str]()
+        for at in reversed(range(len(lines))):
+            cells = next(records([lines[at]], self.separator, self.quote), (0, []))[1]
+            within = lines[at].count(self.quote) % 2  # a cell of several lines
+            alone = self.width > 2 or at == 0 or not lines[at - 1].strip()  # else a row may lack its second cell
+            value = cells and (not alone or any_number(cells[0]) is not None or cells[0] in self.first_words)
+            if within or len(trimmed(cells)) > 1 or value:
+                break
+            footer += [lines[at].strip()] if cells else []
+            lines[at] = ""
+        return "\n".join(lines), footer[::-1]
+
+
+def lines_of(text: str) -> list[str]:
+    """The lines as editors count them; `splitlines` knows other ends, which cells may hold."""
+    return io.StringIO(text).readlines()
+
+
+def records(lines: Iterable[str], separator: str, quote: str = '"') -> Iterator[Row]:
+    """The rows that are not empty."""
+    if separator == BLANKS:
+        for at, line in enumerate(lines):
+            if cells := re.findall(r'"[^"]*"|\S+', line):
+                yield at, [cell.strip('"') for cell in cells]
+        return
+    begins = 0
+    reader = csv.reader(lines, delimiter=separator, quotechar=quote, skipinitialspace=separator != "\t")
+    with suppress(csv.Error):  # a cell without an end: what came before it says enough
+        for cells in reader:
+            if any(cell.strip() for cell in cells):
+                yield begins, [cell.strip() for cell in cells]
+            begins = reader.line_num
+
+
+def trimmed(cells: Sequence[str]) -> list[str]:
+    """The cells without the empty ones at the end, which spreadsheets add."""
+    end = len(cells)
+    while end and not cells[end - 1]:
+        end -= 1
+    return list(cells[:end])

@@ -1,11 +1,19 @@
-"""Which pictures lie in a folder, and in which classes: the same list in the same order on every file system."""
+"""File access shared by the image readers.
 
+Images and their classes are listed in the same order on every file system. Gzip compression is detected by content,
+because browsers sometimes unpack a download and keep its name.
+"""
+
+import gzip
 import os
 import unicodedata
+import zlib
 from collections.abc import Iterator
 from dataclasses import dataclass
 from itertools import compress
 from pathlib import Path
+
+from anabranch.errors import DataError, UsageError
 
 SUFFIXES = frozenset(
     [".png", ".jpg", ".jpeg", ".bmp", ".gif", ".tif", ".tiff", ".webp", ".pgm", ".ppm", ".pbm", ".pnm"]
@@ -93,3 +101,33 @@ def order(path: Path) -> str:
     """By what to sort paths."""
     name = str(path)
     return name if name.isascii() else unicodedata.normalize("NFC", name)  # macOS writes é as two characters
+
+
+_GZIP = b"\x1f\x8b"
+
+
+def unpacked(path: Path, kind: str) -> bytes:
+    """The content of the file at `path`, of which `kind` says what it should be: "an IDX file"."""
+    if not path.is_file():
+        raise UsageError(f"there is no file {path}: give the path of {kind}.")
+    try:
+        content = path.read_bytes()
+    except OSError as error:
+        raise UsageError(f"{path} cannot be read ({error.strerror}): check its permissions.") from error
+    if not content.startswith(_GZIP):
+        return content
+    try:
+        return gzip.decompress(content)
+    except (EOFError, OSError, zlib.error) as error:
+        raise DataError(f"{path} is no whole gzip file ({error}): fetch it again.") from error
+
+
+def beginning(path: Path, length: int) -> bytes:
+    """The first bytes of what `unpacked` would give; none where that cannot be read."""
+    try:
+        with path.open("rb") as file:
+            packed = file.read(2) == _GZIP
+            file.seek(0)
+            return gzip.GzipFile(fileobj=file).read(length) if packed else file.read(length)
+    except (EOFError, OSError, zlib.error):
+        return b""
