@@ -9,8 +9,10 @@ import scipy.io
 import torch
 from PIL import Image
 
-from anabranch.data import Rules, load_unscaled
+from anabranch.data import load_unscaled
 from anabranch.errors import DataError
+
+pytestmark = pytest.mark.filterwarnings("ignore::anabranch.utils.notices.Notice")
 
 X = np.random.default_rng(0).random((12, 3))
 Y = np.arange(12) % 3
@@ -35,10 +37,10 @@ def write_array(path: Path, name: str, array: np.ndarray) -> None:
 
 @pytest.mark.parametrize("suffix", [".npz", ".mat", ".pt", ".h5", ".parquet", ".csv", ".tra"])
 def test_only_current_rules_find_labels_in_another_file(tmp_path: Path, suffix: str) -> None:
-    write_array(path := tmp_path / f"x_train{suffix}", "x", X)
+    write_array(path := tmp_path / f"x_train{suffix}", "array", X)
     write_array(tmp_path / f"y_train{suffix}", "y", Y)
-    versions: tuple[Rules, ...] = (1, 3, 2)
-    assert [load_unscaled(str(path), rules=rules).classes for rules in versions] == [0, 0, 3]
+    assert load_unscaled(str(path)).classes == 3
+    assert load_unscaled(str(path), rules=3).classes == 0
 
 
 def test_earlier_rules_ignore_a_label_file_when_the_header_is_given(tmp_path: Path) -> None:

@@ -18,7 +18,6 @@ from anabranch.data.ranges import is_square
 from anabranch.data.tensors import Array
 from anabranch.errors import DataError, UsageError, flag
 
-
 Role = Literal["x", "y"]
 Part = Literal["train", "test", "validation"]
 

@@ -57,7 +57,7 @@ def examples_first(x: Array, y: Array | None, *, matlab: bool = False, like: Arr
 
 
 def doubtful_layout(shape: tuple[int, ...], path: Path, *, matlab: bool, behavior: Behavior) -> list[str]:
-    """A sentence where features without labels may have their examples in columns, as MATLAB's users often keep them."""
+    """Return a note if unlabeled features may have their examples in columns, as is common in MATLAB."""
     if matlab and len(shape) == 3 and max(shape[1:]) > _LONGEST * min(shape[1:]) and behavior.reject_unclear_layout:
         raise DataError(
             f"it is not clear where {path} has its examples, for its array {list(shape)} is neither a table nor "

@@ -27,7 +27,6 @@ from anabranch.data.formats.pictures.idx import idx_folders, read_idx_folder
 from anabranch.data.tensors import Array, Origin
 from anabranch.errors import UsageError, flag
 
-
 _PARTS = {
     **dict.fromkeys(("train", "training"), "train"),
     **dict.fromkeys(("test", "testing"), "test"),

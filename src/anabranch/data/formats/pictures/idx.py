@@ -16,7 +16,6 @@ from anabranch.data.formats.pictures.files import beginning, subfolders, unpacke
 from anabranch.data.tensors import Array
 from anabranch.errors import DataError, UsageError, flag
 
-
 Part = Literal["train", "test", "validation"]
 Role = Literal["images", "labels"]
 Files = dict[tuple[Part, Role], Path]

@@ -17,7 +17,6 @@ from anabranch.data.formats.content import Header
 from anabranch.data.formats.tables.numerals import any_number, decimal_signs, is_date, is_missing, is_number
 from anabranch.data.formats.tables.text import BLANKS, COMMENT, SEPARATORS, TableLayout, lines_of, records, trimmed
 
-
 MOST_ABOVE = 10  # rows that may be titles, names and units
 _SAMPLED_VALUES = 400  # values that are looked at
 _SHOWN = 5  # cells, in a sentence
