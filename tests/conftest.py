@@ -17,9 +17,6 @@ os.environ["OPENBLAS_NUM_THREADS"] = "1"
 os.environ["GOMP_SPINCOUNT"] = "1000"
 # Else each process that a test starts compiles our files anew.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
-sys.dont_write_bytecode = False
-# As the command does. With Python's default, the collector scans the objects of torch and Numba again and again.
-gc.set_threshold(50_000)
 sys.path.insert(0, str(Path(__file__).parent / "support"))
 
 import shortcuts
@@ -32,6 +29,9 @@ if TYPE_CHECKING:
 
 # A page of five megabytes at the end of each of some hundred runs; the tests of the report ask for theirs.
 os.environ["ANABRANCH_PAGES"] = "none"
+sys.dont_write_bytecode = False  # as above, for this process
+# As the command does. With Python's default, the collector scans the objects of torch and Numba again and again.
+gc.set_threshold(50_000)
 shortcuts.skip_fsync()
 shortcuts.cache_parsers()
 torch.set_num_threads(1)
