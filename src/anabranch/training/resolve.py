@@ -1,4 +1,4 @@
-"""From options to a run: device, data, model, steps, threads and precision, decided in this order and checked."""
+"""Resolving a `Config` into a run: device, data, model, step sizes, threads and precision, in this order."""
 
 import threading
 from collections.abc import Iterator
@@ -50,92 +50,125 @@ from anabranch.utils.formatting import COLUMNS, wrapped
 
 TAKING_ANY_SIZE = (nn.Embedding, nn.EmbeddingBag, _NormBase, nn.LayerNorm, nn.GroupNorm, nn.RMSNorm)
 
-PATIENCE = 2.5  # seconds of getting ready after which a word is due
+PATIENCE = 2.5  # seconds of compiling before the user is told
 
 
 def resolve(
     config: Config, dataset: Dataset, cores: int, display: Display, parts: UserObjects = NO_OBJECTS
 ) -> ResolvedRun:
-    """Decide what `config` leaves open, and check everything; the run's threads are in force from now on.
+    """Decide every option that `config` leaves open, and validate the result. This also sets the number of threads.
 
     Args:
-        config: all options, their world decided.
-        dataset: the data.
-        cores: for this process.
-        display: shows a dtype that is decided here.
-        parts: what a program gave.
-
-    Raises:
-        UsageError: an option is out of its range, does not fit the data, or two do not go together; or the model
-            cannot be built.
-        DataError: the data do not suit the model's units.
+        config: The options, with the world already decided.
+        dataset: The loaded data.
+        cores: The number of cores available to this process.
+        display: Receives a line about each automatic choice.
+        parts: The objects that a program passed beside the options.
     """
     check_ranges(config)
-    config, dataset = with_device(config, display.say), dataset.fitting(config.model.description.outputs)
-    config = _with_outputs(config, dataset)
-    model = replace(config.model, model=str(fitting_model(config.model.description, dataset, config.run.rules)))
-    if not config.model.description.layered:
+    config = with_device(config, display.say)
+    config, dataset, outline = _fit_model_to_data(config, dataset, parts)
+    dataset = _apply_weights(config, dataset, outline, parts)
+    config = _choose_steps(config, dataset, outline, display)
+    if config.parallel.processes:
+        cores = 1  # torch may round differently with another number of threads
+    threads = _choose_threads(config, outline, cores)
+    set_threads(threads)
+    choose_precision = decided if config.training.device == "cpu" else decided_on_gpu
+    config = config.changed(threads=threads, dtype=choose_precision(config.training.dtype, display.say))
+
+    run = _plan_run(config, dataset, parts, threads, layerwise=isinstance(outline, DBN))
+    if size := plans.evaluation_batch_size(config, dataset.examples):
+        run = replace(run, dataset=dataset.with_max_batch(size))
+    if isinstance(outline, DBN) and (groups := outline.layers[0].groups):
+        _check_one_hot(groups, run.dataset)
+    _warn_about_data(run, outline, display)
+    if isinstance(run.training.plan, Supervision) and not run.model.layered:
+        _check_smallest_batch(run, outline)
+    run = _prepare_kernels(run, outline, display)
+    return replace(run, spare=cores > threads and config.parallel.world != "simulated", dealt=_deal_by_class(run))
+
+
+def _fit_model_to_data(config: Config, dataset: Dataset, parts: UserObjects) -> tuple[Config, Dataset, nn.Module]:
+    """Fill in the model's sizes, and convert the data to the form that it takes. Also return the model's outline."""
+    description = config.model.description
+    dataset = dataset.fitting(description.outputs)
+    config = _choose_outputs(config, dataset)
+    config = config.changed(model=str(fitting_model(description, dataset, config.run.rules)))
+    if not description.layered:
         dataset = for_trials(dataset, config.training.batch_size)
-    outline = outlined(parts.build, model, dataset)
-    if not config.model.description.layered:
+    outline = outlined(parts.build, config.model, dataset)
+    if not description.layered:
         dataset = as_taken(outline, dataset, FLOAT32)
+    return config, dataset, outline
+
+
+def _apply_weights(config: Config, dataset: Dataset, outline: nn.Module, parts: UserObjects) -> Dataset:
     supervised = bool(dataset.outputs and (config.finetuning.finetune_epochs or not isinstance(outline, DBN)))
     class_weight = config.data.class_weight if parts.class_weight is None else parts.class_weight
-    dataset = weighed(dataset, class_weight, usual_loss=supervised and parts.loss is None)
+    return weighed(dataset, class_weight, usual_loss=supervised and parts.loss is None)
+
+
+def _choose_steps(config: Config, dataset: Dataset, outline: nn.Module, display: Display) -> Config:
+    """Choose the learning rates, momenta and batch sizes that were not given, and report the choice."""
     gaussian = isinstance(outline, DBN) and outline.layers[0].gaussian
     pooled = dataset.partitions
     variance = (pooled.variance if pooled else variance_of(dataset.train)) if gaussian else None
-    made = settled(
-        replace(config, model=model),
+    chosen = settled(
+        config,
         dataset.examples,
         layerwise=isinstance(outline, DBN),
         variance=variance,
-        parameters=sum(p.numel() for p in outline.parameters()),
+        parameters=_count_parameters(outline),
         offset=0.0 if dataset.train.shape else pooled.offset if pooled else offset_of(dataset.train),
     )
-    if dataset.examples >= TRIAL and (told := chosen_steps(config, made)):
-        for line in wrapped(told, COLUMNS):
+    if dataset.examples >= TRIAL and (message := chosen_steps(config, chosen)):
+        for line in wrapped(message, COLUMNS):
             display.say(line)
-    config = made
-    parameters, batch = sum(p.numel() for p in outline.parameters()), PhaseOptions.of(config.training).batch
-    cores = 1 if config.parallel.processes else cores  # torch may round otherwise on other threads
-    threads = config.parallel.threads or useful_threads(parameters, batch, cores)
-    set_threads(threads)
-    choose = decided if config.training.device == "cpu" else decided_on_gpu
-    precision = choose(config.training.dtype, display.say)
-    config = config.changed(threads=threads, dtype=precision)
-    run = _checked(config, dataset, parts, threads, layerwise=isinstance(outline, DBN))
-    if size := plans.evaluation_batch_size(config, dataset.examples):
-        dataset = dataset.with_max_batch(size)
-        run = replace(run, dataset=dataset)
-    if isinstance(outline, DBN) and (groups := outline.layers[0].groups):
-        _check_one_hot(groups, dataset)
+    return chosen
+
+
+def _choose_threads(config: Config, outline: nn.Module, cores: int) -> int:
+    batch = PhaseOptions.of(config.training).batch
+    return config.parallel.threads or useful_threads(_count_parameters(outline), batch, cores)
+
+
+def _count_parameters(model: nn.Module) -> int:
+    return sum(parameter.numel() for parameter in model.parameters())
+
+
+def _warn_about_data(run: ResolvedRun, outline: nn.Module, display: Display) -> None:
+    """Warn about data that are valid, but from which the run would learn badly or slowly."""
+    dataset = run.dataset
     if not any(isinstance(part, TAKING_ANY_SIZE) for part in outline.modules()):
         tell_large_inputs(dataset.train, dataset.name, "choose the scale standard (or minmax, for pictures)")
     tell_idle(dataset.examples, run.workers, run.training.entry)
-    if parts.loss is None:  # else it may ignore classes
-        if not (pooled or tell_regression(dataset)):
+    if run.parts.loss is None:  # a user's loss may ignore classes on purpose
+        if not (dataset.partitions or tell_regression(dataset)):
             tell_absent_classes(dataset)
     elif dataset.train.labels is not None:
         tell_large_targets(dataset.train.labels, dataset.name)
-    if run.data_servers and config.data.augment is None and not dataset.train.mapped:
+    if run.data_servers and run.config.data.augment is None and not dataset.train.mapped:
         display.say("the examples lie in memory as they are: without --augment data servers gain next to nothing")
-    if isinstance(run.training.plan, Supervision) and not run.model.layered:
-        _check_smallest(run, outline)
-    fused = parts.loss is None and config.model.outputs == "softmax" and dataset.train.weights is None and run.span == 1
-    with _compiling(display):
+
+
+def _prepare_kernels(run: ResolvedRun, outline: nn.Module, display: Display) -> ResolvedRun:
+    """Choose the matmul backend, and compile the kernels that the run needs."""
+    config, dataset = run.config, run.dataset
+    plain_softmax = run.parts.loss is None and config.model.outputs == "softmax" and dataset.train.weights is None
+    fused, batch = plain_softmax and run.span == 1, PhaseOptions.of(config.training).batch
+    with _announce_compiling(display):
         numerics = with_products(run.numerics, outline, dataset.examples, batch, fused=fused)
         with numerics.in_force():
-            warm_up(precision, augmented=config.data.augment is not None, only=_passes(run, outline))
+            augments = config.data.augment is not None
+            warm_up(config.training.precision, augmented=augments, only=_needed_kernels(run, outline))
     if config.run.verbose and numerics.device.type == "cpu":
         display.say(f"matrix products: {numerics.products}")
-    spare = cores > threads and config.parallel.world != "simulated"
-    return replace(
-        run, config=config.changed(products=numerics.products), numerics=numerics, spare=spare, dealt=_dealt(run)
-    )
+    return replace(run, config=config.changed(products=numerics.products), numerics=numerics)
 
 
-def _dealt(run: ResolvedRun) -> Dataset | None:
+def _deal_by_class(run: ResolvedRun) -> Dataset | None:
+    """Return the data in the order that gives each worker its classes, or None if they are dealt at random."""
     dataset, train, deal = run.dataset, run.dataset.train, run.config.data.deal
     if deal == SHUFFLED:
         return None
@@ -150,8 +183,8 @@ def _dealt(run: ResolvedRun) -> Dataset | None:
     return replace(dataset, train=train.subset(order))
 
 
-def _passes(run: ResolvedRun, network: nn.Module) -> set[str]:
-    """Which of those that `warm_up` compiles the run needs."""
+def _needed_kernels(run: ResolvedRun, network: nn.Module) -> set[str]:
+    """Return the names of the kernels that `warm_up` must compile for the run."""
     train = run.dataset.train
     reading = {"bytes"} if train.features.dtype == torch.uint8 else set()
     if run.numerics.device.type != "cpu":
@@ -165,8 +198,8 @@ def _passes(run: ResolvedRun, network: nn.Module) -> set[str]:
     return reading | {name for name, kind in UNITS.items() if kind is units_of(network)}
 
 
-def _with_outputs(config: Config, dataset: Dataset) -> Config:
-    """With the linear outputs of a regression, if the data are one."""
+def _choose_outputs(config: Config, dataset: Dataset) -> Config:
+    """Switch to linear outputs if the data are a regression."""
     outputs = config.model.outputs
     if dataset.targets and outputs != "logistic":
         return config.changed(outputs="linear")
@@ -178,8 +211,8 @@ def _with_outputs(config: Config, dataset: Dataset) -> Config:
     return config
 
 
-def _checked(config: Config, dataset: Dataset, parts: UserObjects, threads: int, *, layerwise: bool) -> ResolvedRun:
-    """The run that `config`, with nothing left open, describes."""
+def _plan_run(config: Config, dataset: Dataset, parts: UserObjects, threads: int, *, layerwise: bool) -> ResolvedRun:
+    """Validate a config in which every option is decided, and plan its phases."""
     options, examples, kind = PhaseOptions.of(config.training), dataset.examples, config.model.description.kind
     if config.run.tensorboard:
         check_tensorboard()
@@ -189,11 +222,11 @@ def _checked(config: Config, dataset: Dataset, parts: UserObjects, threads: int,
     _check_accumulated(options, examples // config.parallel.workers)
     training = plans.pretraining(config, parts.strategy) if layerwise else plans.training(config, parts.strategy)
     check_settled(config, training.plan.strategy)
-    augmented(dataset, config.data.augmentation, config.training.seed)  # refuses what are no pictures
+    augmented(dataset, config.data.augmentation, config.training.seed)  # rejects data that are not images
     if kind == "dbn" and config.model.units in ("bernoulli", "potts"):
         check_unit_interval(dataset.train, dataset.name)
     labelled = config.finetuning.finetune_epochs and dataset.outputs
-    finetuning = _finetuning(config, examples, parts) if layerwise and labelled else None
+    finetuning = _plan_finetuning(config, examples, parts) if layerwise and labelled else None
     if finetuning is None and (chosen := config.finetuning.finetune_strategy):
         raise UsageError(
             f"{flag('finetune_strategy')} {chosen} is for fine-tuning, which needs a dbn, labels and "
@@ -213,7 +246,7 @@ def _check_one_hot(groups: tuple[int, ...], dataset: Dataset) -> None:
 
 
 def _check_accumulated(options: PhaseOptions, share: int) -> None:
-    """Refuse an update for no minibatch, or for more than an epoch has, where each worker has a `share` of examples."""
+    """Reject accumulating fewer than one batch, or more batches than a worker's `share` of examples makes."""
     most = max(1, share // options.batch)
     if not 1 <= options.accumulate <= most:
         raise UsageError(
@@ -222,7 +255,7 @@ def _check_accumulated(options: PhaseOptions, share: int) -> None:
         )
 
 
-def _finetuning(config: Config, examples: int, parts: UserObjects) -> Phase[Supervision]:
+def _plan_finetuning(config: Config, examples: int, parts: UserObjects) -> Phase[Supervision]:
     options = PhaseOptions.of(config.finetuning)
     check_sharding(examples, config.finetuning_workers, options.batch)
     phase = plans.finetuning(config, parts.strategy)
@@ -232,8 +265,8 @@ def _finetuning(config: Config, examples: int, parts: UserObjects) -> Phase[Supe
     return phase
 
 
-def _check_smallest(run: ResolvedRun, network: nn.Module) -> None:
-    """Refuse batches of one example where a user's own network cannot learn from one."""
+def _check_smallest_batch(run: ResolvedRun, network: nn.Module) -> None:
+    """Reject batches of one example if the user's network cannot train on them."""
     n, workers, parts = run.dataset.examples, run.workers, run.training.plan.accumulate
 
     def learns(size: int) -> bool:
@@ -248,13 +281,13 @@ def _check_smallest(run: ResolvedRun, network: nn.Module) -> None:
 
 
 def make_ready(precision: Precision, display: Display, *, augmented: bool = False) -> None:
-    """`warm_up`, with a word to those who wait for it."""
-    with _compiling(display):
+    """Compile all kernels, and tell the user if that takes long."""
+    with _announce_compiling(display):
         warm_up(precision, augmented=augmented)
 
 
 @contextmanager
-def _compiling(display: Display) -> Iterator[None]:
+def _announce_compiling(display: Display) -> Iterator[None]:
     notice = threading.Timer(PATIENCE, display.say, ["compiling for this processor, once for all runs …"])
     notice.start()
     try:

@@ -1,21 +1,25 @@
-"""Fields of a dataclass that are options: each says by itself what the command line, files and pages tell of it."""
+"""Dataclass fields that declare options, of a strategy or of a run.
 
+The command line, `config.toml`, validation and the documentation are all derived from these declarations.
+"""
+
+from collections.abc import Sequence
 from dataclasses import Field, dataclass, field, fields, replace
 from math import inf
 from typing import Any
 
 from anabranch.errors import UsageError, flag
 
-_KEY = "option"  # of a field's metadata
+_KEY = "option"  # in a field's metadata
 
 
 class Usual(float):
-    """A number that nobody has asked for, but a default: what suits a run better may take its place."""
+    """A default that the user did not ask for, so a value that suits the run better may replace it."""
 
 
 @dataclass(frozen=True)
 class Range:
-    """Where a number must lie: from `least` or `above`, up to `most` or `below`; None leaves a side open."""
+    """An interval from `least` or `above` to `most` or `below`. None leaves that side unbounded."""
 
     least: float | None = None
     above: float | None = None
@@ -24,7 +28,7 @@ class Range:
 
     def __contains__(self, value: float) -> bool:
         return (
-            abs(value) < inf  # nor is it NaN
+            abs(value) < inf  # also false for NaN
             and (self.least is None or value >= self.least)
             and (self.above is None or value > self.above)
             and (self.most is None or value <= self.most)
@@ -32,7 +36,7 @@ class Range:
         )
 
     def __str__(self) -> str:
-        """As in "it must be 0 or more and below 1"; empty where all numbers will do."""
+        """Return a phrase such as "0 or more and below 1", or "" if the range is unbounded."""
         bounds = {"{:g} or more": self.least, "a number above {:g}": self.above}
         bounds |= {"up to {:g}": self.most, "below {:g}": self.below}
         return " and ".join(words.format(bound) for words, bound in bounds.items() if bound is not None)
@@ -40,32 +44,26 @@ class Range:
 
 @dataclass(frozen=True)
 class Option:
-    """What is declared of a field.
+    """The declaration of a field: the arguments of `option`, and the field's name and default."""
 
-    Attributes:
-        help: what it is, in a phrase.
-        flag: what the command line and `config.toml` call it; None: it is set in Python alone.
-        usual: its default, in words.
-        paper: what the paper calls it.
-        metavar: what stands for its value in `--help`; None: what its type says.
-        range: where its value must lie, if it is a number.
-        name: of the field.
-        default: where no value is given.
-    """
-
-    help: str
-    flag: str | None
-    usual: str
-    paper: str
-    metavar: str | None
-    range: Range
+    help: str = ""
+    flag: str | None = ""
+    usual: str = ""
+    paper: str = ""
+    metavar: str | None = None
+    range: Range = Range()
+    reason: str = ""
+    needs: tuple[str, ...] = ()
+    resumable: bool = False
+    local: bool = False
+    timing: bool = False
     name: str = ""
     default: Any = None
 
 
 def option(
     default: Any,
-    help: str,
+    help: str = "",
     *,
     flag: str | None = "",
     usual: str = "",
@@ -75,60 +73,79 @@ def option(
     above: float | None = None,
     most: float | None = None,
     below: float | None = None,
+    reason: str = "",
+    needs: Sequence[str] = (),
+    resumable: bool = False,
+    local: bool = False,
+    timing: bool = False,
 ) -> Any:
-    """A field of a dataclass, and all that there is to say of it.
+    """Declare a dataclass field as an option.
 
         every: int = option(16, "batches between two averages", least=1, paper="H")
 
+    The arguments from `reason` on apply only to the options of a run (`anabranch.training.config`). Those take their
+    help from the field's docstring, and `least` is their only bound.
+
     Args:
-        default: its value where none is given.
-        help: what it is, in a phrase without a full stop.
-        flag: its name on the command line and in `config.toml`, if that is another; None: it is set in Python alone.
-        usual: the default in words, where its value does not tell: "an epoch".
-        paper: what the paper calls it.
-        metavar: what stands for its value in `--help`; FLOAT and the like unless given.
-        least: the lowest value.
-        above: what its values are above.
-        most: the highest value.
-        below: what its values are below.
+        default: The value if none is given.
+        help: A description, as a phrase without a full stop.
+        flag: The name on the command line and in `config.toml`, if it is not the field's. None for a Python-only field.
+        usual: The default in words, if its value does not explain it: "an epoch".
+        paper: The paper's symbol for it.
+        metavar: The placeholder for its value in `--help`. By default it follows from the type.
+        least: Inclusive lower bound.
+        above: Exclusive lower bound.
+        most: Inclusive upper bound.
+        below: Exclusive upper bound.
+        reason: The start of the error message for a value below `least`.
+        needs: What a run must have for the option to take effect. Without it, only the default is accepted.
+        resumable: Whether a resumed run may change it. Most such options do not affect the result.
+        local: Whether it may differ between ranks.
+        timing: Whether it changes a run's virtual time but not its result. This implies `resumable`.
     """
-    said = Option(help, flag, usual, paper, metavar, Range(least, above, most, below))
-    return field(default=default, metadata={_KEY: said})
+    bounds = Range(least, above, most, below)
+    declaration = Option(
+        help, flag, usual, paper, metavar, bounds, reason, tuple(needs), resumable or timing, local, timing
+    )
+    return field(default=default, metadata={_KEY: declaration})
 
 
-def options_of(kind: Any) -> tuple[Option, ...]:
-    """The options of a dataclass, in their order.
+def options_of(kind: Any, *, undeclared: bool = False) -> tuple[Option, ...]:
+    """Return the options of a dataclass in field order, including its plain fields if `undeclared` is true.
 
-    Where a class gives a field of its base another default and no more, the rest is as the base declares it.
+    A subclass that only overrides the default of a field inherits the rest of its declaration.
     """
-    return tuple(_named(found, f) for f in fields(kind) if (found := _declared(kind, f)))
+    fallback = Option() if undeclared else None
+    declarations = ((_find_declaration(kind, one) or fallback, one) for one in fields(kind))
+    return tuple(_bind(declaration, one) for declaration, one in declarations if declaration)
 
 
 def check_ranges(record: Any) -> None:
-    """Refuse numbers out of their ranges: the `__post_init__` of a dataclass whose options have some.
+    """Reject values outside their declared ranges. Call it in the `__post_init__` of a dataclass with options.
 
     Raises:
-        UsageError: naming the option, its range and its default.
+        UsageError: A value is out of range. The message names the option, its range and its default.
     """
     for one in options_of(type(record)):
         value = getattr(record, one.name)
         if value is None or not str(one.range) or value in one.range:
             continue
-        called = one.name if one.flag is None else flag(one.flag)
-        own = "" if one.flag in (None, one.name) else f" ({one.name})"
-        raise UsageError(f"{called}{own} must be {one.range}, not {value}; it is {one.usual} unless given.")
+        label = one.name if one.flag is None else flag(one.flag)
+        field_name = "" if one.flag in (None, one.name) else f" ({one.name})"
+        raise UsageError(f"{label}{field_name} must be {one.range}, not {value}; it is {one.usual} unless given.")
 
 
-def _declared(kind: Any, own: Field[Any]) -> Option | None:
+def _find_declaration(kind: Any, own: Field[Any]) -> Option | None:
     if _KEY in own.metadata:
-        said: Option = own.metadata[_KEY]
-        return said
-    above = (vars(base).get("__dataclass_fields__", {}).get(own.name) for base in kind.__mro__)
-    inherited = next((f.metadata[_KEY] for f in above if f is not None and _KEY in f.metadata), None)
+        declaration: Option = own.metadata[_KEY]
+        return declaration
+    base_fields = (vars(base).get("__dataclass_fields__", {}).get(own.name) for base in kind.__mro__)
+    inherited = next((f.metadata[_KEY] for f in base_fields if f is not None and _KEY in f.metadata), None)
     return replace(inherited, usual="") if inherited else None
 
 
-def _named(said: Option, own: Field[Any]) -> Option:
+def _bind(declaration: Option, own: Field[Any]) -> Option:
+    """Complete a declaration with the name and the default of its field."""
     usual = f"{own.default:g}" if isinstance(own.default, float) else str(own.default)
-    flag = own.name if said.flag == "" else said.flag
-    return replace(said, name=own.name, default=own.default, flag=flag, usual=said.usual or usual)
+    flag = own.name if declaration.flag == "" else declaration.flag
+    return replace(declaration, name=own.name, default=own.default, flag=flag, usual=declaration.usual or usual)

@@ -1,40 +1,44 @@
-"""TOML files as editors and shells save them: UTF-8 or UTF-16, a byte-order mark or none, any ends of lines."""
+"""Reading TOML files, and converting between nested tables and dataclasses with a check of every name and type."""
 
+import dataclasses
 import json
+import math
 import re
 import tomllib
 import unicodedata
 from pathlib import Path
-from typing import Any
+from types import UnionType
+from typing import Any, Literal, TypeVar, get_args, get_origin, get_type_hints
 
-from anabranch.errors import UsageError
+from anabranch.errors import UsageError, unknown_name
+
+T = TypeVar("T")
 
 
 def read_tables(path: Path, what: str) -> dict[str, Any]:
-    """The tables of the file at `path`, which `what` names in a sentence: "configuration".
+    """Parse the TOML file at `path`. `what` names it in error messages, for example "configuration".
 
-    Raises:
-        UsageError: no such file, no text, or no TOML.
+    The file may be UTF-8 or UTF-16, with or without a byte-order mark, and may have any line endings.
     """
     try:
         content = path.read_bytes()
     except OSError as error:
         raise UsageError(f"cannot read the {what} {path}: {error.strerror}.") from error
-    text = _text(content, path)
+    text = _decode(content, path)
     try:
         return tomllib.loads(text)
-    except (ValueError, RecursionError) as error:  # which is what tomllib's own are, and Python's of endless numbers
-        raise UsageError(f"{path} is not valid TOML: {error}{_typeset(text, str(error))}.") from error
+    except (ValueError, RecursionError) as error:  # ValueError covers TOMLDecodeError and oversized integers
+        raise UsageError(f"{path} is not valid TOML: {error}{_typographic_hint(text, str(error))}.") from error
 
 
-def _typeset(text: str, fault: str) -> str:
-    """The spaces and quotes of web pages and word processors look like those that TOML wants."""
+def _typographic_hint(text: str, fault: str) -> str:
+    """Point out a non-breaking space or curly quote in the faulty line, which looks like the plain character."""
     place = re.search(r"at line (\d+)", fault)
     sign = re.search("[\u00a0\u2018-\u201f]", text.split("\n")[int(place[1]) - 1]) if place else None
     return f"; that line has a {unicodedata.name(sign[0]).lower()}, type a plain one" if sign else ""
 
 
-def _text(content: bytes, path: Path) -> str:
+def _decode(content: bytes, path: Path) -> str:
     encoding = json.detect_encoding(content)  # by the mark, or by zero bytes, of which TOML has none
     try:
         text = content.decode(encoding)
@@ -47,3 +51,131 @@ def _text(content: bytes, path: Path) -> str:
             "encoding, such as Windows-1252; save the file as UTF-8."
         ) from error
     return text.replace("\r\n", "\n").replace("\r", "\n")
+
+
+@dataclasses.dataclass(frozen=True)
+class _Location:
+    """A table in a file, for error messages.
+
+    Attributes:
+        source: The name of the file.
+        path: The dotted name of the table, such as "network.between". Empty at the top level.
+        remedy: The advice for a missing option.
+    """
+
+    source: str
+    path: str = ""
+    remedy: str = ""
+
+    def __str__(self) -> str:
+        return f"{self.source}, [{self.path}]" if self.path else self.source
+
+    def child(self, name: str) -> "_Location":
+        return dataclasses.replace(self, path=f"{self.path}.{name}" if self.path else name)
+
+
+def load_dataclass(kind: type[T], table: dict[str, Any], source: str, remedy: str = "add it") -> T:
+    """Create the dataclass `kind` from `table`, converting nested tables, lists and integers to the fields' types.
+
+    The dataclass validates the values of `Literal` fields itself. Error messages name the file `source`, and advise
+    `remedy` for a missing option.
+    """
+    instance: T = _load(kind, table, _Location(source, remedy=remedy))
+    return instance
+
+
+def update_dataclass(base: T, table: object, source: str, name: str) -> T:
+    """Return the flat dataclass `base` with the values of the table `[name]` of `source`, which are not converted."""
+    where = _Location(source, name)
+    values = _as_table(table, where)
+    for option, hint in _field_types(type(base), values, where).items():
+        _check_type(values[option], hint, where, option)
+    return dataclasses.replace(base, **values)  # type: ignore[type-var] # T is a dataclass
+
+
+def dump_dataclass(instance: Any) -> dict[str, Any]:
+    """Return a dataclass as nested tables, without defaults that are None, infinite or empty. TOML has no null."""
+    table = {}
+    for option in dataclasses.fields(instance):
+        value = getattr(instance, option.name)
+        if not (value == option.default and value in (None, math.inf, (), "")):
+            table[option.name] = _dump_value(value)
+    return table
+
+
+def _dump_value(value: Any) -> Any:
+    if dataclasses.is_dataclass(value):
+        return dump_dataclass(value)
+    return [_dump_value(each) for each in value] if isinstance(value, tuple) else value
+
+
+def _load(kind: Any, table: dict[str, Any], where: _Location) -> Any:
+    hints = _field_types(kind, table, where)
+    values = {name: _load_value(table[name], hint, where, name) for name, hint in hints.items()}
+    for option in dataclasses.fields(kind):
+        if option.default is dataclasses.MISSING and option.name not in table:
+            raise UsageError(f"{where} has no {option.name}: {where.remedy}.")
+    try:
+        return kind(**values)
+    except UsageError as error:
+        raise UsageError(f"{where}: {error}") from error
+
+
+def _load_value(value: Any, hint: Any, where: _Location, name: str) -> Any:
+    if get_origin(hint) is UnionType or type(None) in get_args(hint):
+        hint = next(each for each in get_args(hint) if each is not type(None))
+    if dataclasses.is_dataclass(hint):
+        return _load(hint, _as_table(value, where.child(name)), where.child(name))
+    if get_origin(hint) is tuple:
+        return _load_tuple(value, get_args(hint)[0], where, name)
+    _check_type(value, str if get_origin(hint) is Literal else hint, where, name)
+    try:
+        return float(value) if hint is float else value
+    except OverflowError as error:
+        raise _wrong_type(value, where, name, str(error)) from error
+
+
+def _load_tuple(value: Any, item_type: Any, where: _Location, name: str) -> tuple[Any, ...]:
+    if not dataclasses.is_dataclass(item_type):
+        if not isinstance(value, list):
+            raise UsageError(f"{where}: {name} = {value!r} must be a list of numbers, such as {name} = [1, 2].")
+        return tuple(_load_value(each, item_type, where, name) for each in value)
+    if not isinstance(value, list) or not all(isinstance(each, dict) for each in value):
+        raise UsageError(f"{where}: {name} = {value!r} must be a list of tables, each under its own [[{name}]].")
+    return tuple(
+        _load(item_type, each, _Location(f"{where.source}, entry {number}", f"[{name}]", where.remedy))
+        for number, each in enumerate(value, 1)
+    )
+
+
+def _as_table(value: object, where: _Location) -> dict[str, Any]:
+    if not isinstance(value, dict):
+        raise UsageError(
+            f"{where.source}: '{where.path}' must be a table of options, [{where.path}], not the value {value!r}."
+        )
+    return value
+
+
+def _field_types(kind: type, table: dict[str, Any], where: _Location) -> dict[str, Any]:
+    """Return the type of each option in `table`, and reject names that are not fields of `kind`."""
+    hints = get_type_hints(kind)
+    for name in table:
+        if name not in hints:
+            raise unknown_name(f"option in {where}:", name, hints)
+    return {name: hints[name] for name in table}
+
+
+def _check_type(value: Any, hint: Any, where: _Location, name: str) -> None:
+    from typeguard import TypeCheckError, check_type  # slow to import, and `--help` does not need it
+
+    try:
+        check_type(value, hint)
+    except TypeCheckError as error:
+        reason = " ".join(str(error).split())  # the message has a line for each member of a union
+        raise _wrong_type(value, where, name, reason) from error
+    if isinstance(value, bool) and hint is not bool:  # typeguard accepts a bool as an int
+        raise _wrong_type(value, where, name, "it is no yes or no")
+
+
+def _wrong_type(value: Any, where: _Location, name: str, reason: str) -> UsageError:
+    return UsageError(f"{where}: {name} = {value!r} does not fit: {reason}.")

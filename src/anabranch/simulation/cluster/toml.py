@@ -11,10 +11,10 @@ import tomli_w
 from anabranch.errors import CheckpointError, UsageError, unknown_name
 from anabranch.simulation.cluster.collectives import OPERATIONS
 from anabranch.simulation.cluster.description import Cluster
-from anabranch.simulation.cluster.tables import build, tables
-from anabranch.utils.toml import read_tables
+from anabranch.utils.toml import dump_dataclass, load_dataclass, read_tables
 
 ENDING = ".toml"
+_IF_MISSING = 'add it, or take it from a shipped cluster with based_on, such as based_on = "ethernet-1g"'
 _SHIPPED = resources.files("anabranch.simulation.cluster") / "examples"
 
 
@@ -39,7 +39,7 @@ def from_tables(content: dict[str, Any], source: str) -> Cluster:
     Raises:
         UsageError: an option that is missing, does not exist or cannot be; naming `source`, the table and the option.
     """
-    cluster = build(Cluster, content, source)
+    cluster = load_dataclass(Cluster, content, source, _IF_MISSING)
     for measured in cluster.measured:
         if measured.operation not in (known := ["allreduce", *OPERATIONS]):
             raise unknown_name(f"operation in {source}, [[measured]]:", measured.operation, known)
@@ -48,7 +48,7 @@ def from_tables(content: dict[str, Any], source: str) -> Cluster:
 
 def to_toml(cluster: Cluster) -> str:
     """`cluster` as a file, from which `load_cluster` makes the same again."""
-    content = tables(cluster)
+    content = dump_dataclass(cluster)
     # As several lines for people; TOML would make \r\n the same as \n there.
     return tomli_w.dumps(content, multiline_strings="\r" not in cluster.name + cluster.about)
 
@@ -81,7 +81,9 @@ def is_same(cluster: Cluster, content: dict[str, Any], path: Path, *, augmented:
         then = from_tables(content, str(path))
     except (UsageError, TypeError) as error:
         raise _damaged(path) from error
-    now = from_tables(tables(cluster), cluster.name)  # a program may have made it of lists, where files make tuples
+    now = from_tables(
+        dump_dataclass(cluster), cluster.name
+    )  # a program may have made it of lists, where files make tuples
     price = now.augmentation if augmented else then.augmentation
     return replace(then, about="") == replace(now, about="", augmentation=price)
 

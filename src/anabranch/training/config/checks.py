@@ -1,32 +1,47 @@
-"""Options that are out of range, that the run would not use, or that do not go together: refused in a sentence."""
+"""Validation of a `Config`: options that are out of range, would have no effect, or conflict with each other."""
 
-from typing import get_args
+from typing import Literal, get_args
 
 from anabranch.errors import UsageError, flag
+from anabranch.models.parallel.layout import WORD
+from anabranch.models.parallel.plan import Cut
 from anabranch.objectives import check_penalty
 from anabranch.optim import DEFAULT_RULE
 from anabranch.strategies import Strategy
 from anabranch.strategies.catalogue import CATALOGUE, make_strategy
 from anabranch.strategies.declaration import capabilities_of
-from anabranch.training.config.declaration import Need
+from anabranch.training.config.model import ModelDescription
 from anabranch.training.config.phase import Draw, PhaseOptions, usual_momentum
-from anabranch.training.config.schema import TERMS, Config
-from anabranch.training.config.sharing import check_data_servers, check_sharing_out
+from anabranch.training.config.schema import TERMS, Config, TrainingOptions
 from anabranch.training.config.tables import with_usual
 
-MOST_THREADS = 1024  # with thousands the system refuses them, and the process dies without a word
+Need = Literal[
+    "dbn",
+    "fine-tuning",
+    "network",
+    "denoising",
+    "contrastive",
+    "activation",
+    "mlp",
+    "adamw",
+    "update rule",
+    "parameter server",
+    "no parts",
+    "split",
+    "whole layers",
+    "in step",
+]
+"""The values of `option(needs=...)`. `_unmet_need_message` decides whether a run meets each."""
+
+MOST_THREADS = 1024  # with several thousand, thread creation fails and the process dies silently
 
 
 def check_before_launch(config: Config) -> None:
-    """Refuse what is wrong whatever the data are: before ranks are started.
-
-    Raises:
-        UsageError: naming it.
-    """
+    """Reject the errors that do not depend on the data, so that they are reported before any rank is started."""
     check_ranges(config)
     if config.data.target and config.data.labels:
         raise UsageError(f"{flag('target')} and {flag('labels')} both name what is predicted: leave one out.")
-    check_data_servers(config)
+    _check_data_servers(config)
     _check_needs(config, "parameter server")
     if config.parallel.survive and config.layout.hosting:
         raise UsageError(
@@ -49,7 +64,7 @@ def check_settled(config: Config, strategy: Strategy) -> None:
             f"({flag('penalty')} is on weights alone in any case)."
         )
     _check_needs(config, *get_args(Need), asynchronous=capabilities_of(strategy).asynchronous)
-    check_sharing_out(config)
+    _check_model_parallelism(config)
     if config.model.description.kind != "dbn":
         check_penalty(options.penalty)
         return
@@ -68,18 +83,18 @@ def check_settled(config: Config, strategy: Strategy) -> None:
 
 
 def check_pretraining(config: Config) -> None:
-    """Refuse options of one way to train the layers of a DBN where the other is chosen."""
+    """Reject the options of the pretraining method that was not chosen."""
     _check_needs(config, "denoising", "contrastive")
 
 
 def check_ranges(config: Config) -> None:
-    """Refuse numbers below the least that their fields allow."""
-    for name, terms in TERMS.items():
-        value, least = config[name], terms.least
+    """Reject values below their declared minimum, and too many threads."""
+    for name, option in TERMS.items():
+        value, least = config[name], option.range.least
         if least is not None and isinstance(value, int | float) and not value >= least:  # NaN, too
             plain = f"{flag(name)} must be {least} or more, not {value}."
-            reasoned = f"{terms.reason}, not {value}: use {flag(name)} {least} or more."
-            raise UsageError(reasoned if terms.reason else plain)
+            reasoned = f"{option.reason}, not {value}: use {flag(name)} {least} or more."
+            raise UsageError(reasoned if option.reason else plain)
     if (threads := config.parallel.threads or 1) > MOST_THREADS:
         raise UsageError(
             f"{threads} threads are more than any processor runs: use {flag('threads')} {MOST_THREADS} or fewer."
@@ -87,21 +102,21 @@ def check_ranges(config: Config) -> None:
 
 
 def _check_needs(config: Config, *needs: Need, asynchronous: bool = False) -> None:
-    """Refuse options that were changed, and need one of these things, which the run lacks."""
+    """Reject non-default options that have one of these `needs`, if the run does not meet it."""
     finetuning = config.capabilities(config.finetuning_strategy)
     usual = with_usual(Config(), config.model.model, config.data.target).changed(
         momentum=usual_momentum(config.training.optimizer, config.capabilities()),
         finetune_momentum=usual_momentum(config.finetuning.finetune_optimizer, finetuning),
     )
     for need in needs:
-        changed = [name for name, terms in TERMS.items() if need in terms.needs and config[name] != usual[name]]
+        changed = [name for name, option in TERMS.items() if need in option.needs and config[name] != usual[name]]
         words = [flag(name) if config[name] is True else f"{flag(name)} {config[name]}" for name in changed]
-        if words and (sentence := _refusal(config, need, words, asynchronous=asynchronous)):
+        if words and (sentence := _unmet_need_message(config, need, words, asynchronous=asynchronous)):
             raise UsageError(sentence)
 
 
-def _refusal(config: Config, need: Need, options: list[str], *, asynchronous: bool) -> str | None:
-    """Of `options` as they were given; None if the run has what they `need`."""
+def _unmet_need_message(config: Config, need: Need, options: list[str], *, asynchronous: bool) -> str | None:
+    """Return the error message for the given `options`, or None if the run meets their `need`."""
     model, layers, name = config.model.description, config.training.pretraining, config.parallel.strategy
     dbn, under, first = model.kind == "dbn", f"{flag('strategy')} {name}", options[0]
 
@@ -145,7 +160,7 @@ def _refusal(config: Config, need: Need, options: list[str], *, asynchronous: bo
 
 
 def _check_likelihood(config: Config) -> None:
-    """Refuse what `MaximumLikelihood` cannot do, and an early stop that would not see its likelihood."""
+    """Reject options that `MaximumLikelihood` does not support, and a patience shorter than its evaluation interval."""
     units, options = config.model.units, config.training
     other_units = units in ("potts", "learnt-gaussian")
     if other_units and (options.pretraining != "contrastive" or config.layout.span > 1):
@@ -161,7 +176,7 @@ def _check_likelihood(config: Config) -> None:
 
 
 def _check_drawn(config: Config) -> None:
-    """Refuse to draw what a run has not, or draws in any case."""
+    """Reject `--draw` for states that the run does not have or samples anyway."""
     model, options = config.model, config.training
     draw = Draw.parse(options.draw)
     if draw.outputs and len(model.description.sizes) == 2:
@@ -175,4 +190,121 @@ def _check_drawn(config: Config) -> None:
         raise UsageError(
             f"{flag('draw')} reconstruction says nothing new: {flag('persistent')} chains draw their visible units in "
             "any case. Leave it out."
+        )
+
+
+def _check_model_parallelism(config: Config) -> None:
+    """Reject options that conflict with dividing the network between ranks."""
+    if config.layout.parts is not None:
+        _check_parts(config, config.layout.parts)
+    if config.parallel.split != 1:
+        _check_cut(config)
+    if config.layout.span > 1:
+        _check_ranks(config, config.layout.span, "split" if config.layout.parts is None else "parts")
+
+
+def _check_cut(config: Config) -> None:
+    """Reject a `--cut` that does not suit the model or the pipeline options."""
+    p = config.parallel
+    if p.cut != "layers" and p.microbatches > 1:
+        raise UsageError(
+            f"{flag('microbatches')} {p.microbatches} keep ranks busy that have layers of their own: add {flag('cut')} "
+            "layers, or leave it out."
+        )
+    check_recomputing(p.cut, p.microbatches, recompute=p.recompute)
+    if config.model.description.kind == "dbn" and p.cut != "units":
+        raise UsageError(f"the layers of a dbn are cut by units: leave {flag('cut')} {p.cut} out.")
+
+
+def _check_ranks(config: Config, ranks: int, option: str) -> None:
+    """Reject what a worker with several `ranks` cannot do. `option` is the one that asked for those ranks."""
+    _check_width(config.model.description, ranks, option)
+    if alone := next((name for name in config.strategy_names if config.capabilities(name).one_node), None):
+        raise UsageError(
+            f"the workers of {flag('strategy')} {alone} share one memory, which those of {flag(option)} {ranks} "
+            "cannot: use downpour."
+        )
+    if (several := config.layout.workers_per_replica) > 1:
+        raise UsageError(
+            f"{flag('workers_per_replica')} {several} is for workers of one process each, and {flag(option)} {ranks} "
+            "gives them more: leave one of them out."
+        )
+    if config.parallel.server == "window":
+        raise UsageError(
+            f"workers of {flag(option)} {ranks} keep in step through ranks that serve them: use {flag('server')} "
+            "ranks:1."
+        )
+
+
+def check_recomputing(cut: Cut, microbatches: int, *, recompute: bool) -> None:
+    """Reject `--recompute` without a pipeline of microbatches, where it would save no memory."""
+    if recompute and (cut != "layers" or microbatches == 1):
+        raise UsageError(
+            f"{flag('recompute')} spares the memory of microbatches that wait for others: add {flag('cut')} layers "
+            f"and {flag('microbatches')} 8, or leave it out."
+        )
+
+
+def _check_width(model: ModelDescription, ranks: int, option: str) -> None:
+    """Reject a DBN so narrow that a rank would get no units. Hidden units are divided in groups of four."""
+    most = max(model.sizes[1:], default=0) // WORD if model.kind == "dbn" else ranks
+    if most < ranks:
+        fewer = most > 1 or option == "parts"  # which are two unless given
+        remedy = f"use {flag(option)} {max(most, 1)} or less" if fewer else f"leave {flag(option)} out"
+        raise UsageError(f"{model} is too narrow for {ranks} ranks, which have 4 units of a layer or more: {remedy}.")
+
+
+def _check_parts(config: Config, count: int) -> None:
+    """Reject options that conflict with training `count` parts of the network separately."""
+    p, t = config.parallel, config.training
+    kind = config.model.description.kind
+    if kind == "dbn" and config.capabilities().parts is not None:
+        raise UsageError(
+            f"{flag('strategy')} {p.strategy} trains the parts of a network, and an RBM is one layer: use another one, "
+            f"and {flag('finetune_strategy')} {p.strategy}."
+        )
+    name = config.finetuning_strategy if kind == "dbn" else p.strategy
+    if kind == "dbn" and count > len(layers := config.model.description.sizes):  # with that of the classes
+        raise UsageError(
+            f"the classifier that {config.model.model} becomes has {len(layers)} layers for {flag('parts')} {count}: "
+            f"use {flag('parts')} {len(layers)} or less."
+        )
+    plain = TrainingOptions()
+    for option, why in (
+        ("penalty", "is of the weights of a whole network"),
+        ("clip_norm", "wants the norm of a whole gradient"),
+        ("accumulate", "is for updates of a whole network"),
+    ):
+        if (value := getattr(t, option)) != getattr(plain, option):
+            raise UsageError(
+                f"{flag(option)} {value} {why}, and {flag('strategy')} {name} trains its parts: leave it out."
+            )
+    if config.data.augment is not None:
+        raise UsageError(
+            f"{flag('strategy')} {name} keeps copies of what each example excites, and {flag('augment')} "
+            f"{config.data.augment} makes another example of it in each epoch: leave one of them out."
+        )
+
+
+def _check_data_servers(config: Config) -> None:
+    """Reject data servers where batches cannot be prepared in advance."""
+    count, strategy = config.parallel.data_servers, config.parallel.strategy
+    if not count:
+        return
+    asked, remedy = f"{flag('data_servers')} {count}", f"leave {flag('data_servers')} out"
+    if config.model.description.kind == "dbn":
+        raise UsageError(
+            f"{asked} makes pictures ahead, but the upper layers of a dbn learn from what the workers compute: "
+            f"{remedy}, or use {flag('model')} mlp."
+        )
+    if config.layout.span > 1:
+        raise UsageError(f"{asked} feeds workers of one rank, and here each has {config.layout.span}: {remedy}.")
+    if not config.capabilities().foreseen:
+        raise UsageError(
+            f"{asked} makes the minibatches of an epoch ahead, and {flag('strategy')} {strategy} has none: {remedy}."
+        )
+    if config.parallel.of_strategy().get("balance"):
+        raise UsageError(
+            f"{asked} makes minibatches ahead, and with {flag('balance')} each step says who gets which examples: "
+            "leave one of them out."
         )

@@ -16,8 +16,7 @@ from anabranch.strategies.declaration import Capabilities
 from anabranch.strategies.parameter_server.hosting import Hosting
 from anabranch.strategies.parameter_server.partition import Placing
 from anabranch.strategies.parameter_server.vectors import GRADIENTS
-from anabranch.training.config.declaration import setting
-from anabranch.utils.fields import Option, options_of
+from anabranch.utils.fields import Option, option, options_of
 
 World = Literal["auto", "single", "simulated", "mpi", "torch"]
 
@@ -83,7 +82,7 @@ def plain_strategies() -> str:
 class _Workers:
     strategy: Annotated[str, tyro.conf.arg(help=_strategies())] = "averaging"
     every: int | None = None  # its place in `config.toml`; strategies declare the rest of it
-    workers: Annotated[int, tyro.conf.arg(help="Number of workers.")] = setting(
+    workers: Annotated[int, tyro.conf.arg(help="Number of workers.")] = option(
         1, least=1, reason="training needs at least one worker"
     )
     server: Annotated[
@@ -94,18 +93,18 @@ class _Workers:
             "ranks:S: on S ranks more, which serve them; a worker may die.\n"
             "auto: window, where a trial shows that it works; else ranks:1."
         ),
-    ] = setting("auto", "parameter server")
+    ] = option("auto", needs=["parameter server"])
     shards: Annotated[
         Placing,
         tyro.conf.arg(
             help="How to shard parameters. contiguous: one shard an owner. hashed: shards of 1 MB, dealt out by their "
             "hashes, as in Project Adam."
         ),
-    ] = setting("contiguous", "parameter server")
+    ] = option("contiguous", needs=["parameter server"])
     reassign: Annotated[
         bool,
         tyro.conf.arg(help="Let the others take over the examples of a worker that died; with server ranks."),
-    ] = setting(False, "parameter server")
+    ] = option(False, needs=["parameter server"])
     data_servers: Annotated[
         int,
         tyro.conf.arg(
@@ -113,14 +112,14 @@ class _Workers:
             help="N ranks more, which read and augment pictures for the workers, and send them ahead.\n"
             "They pay with --world mpi or torch. Workers get the same pictures as without.",
         ),
-    ] = setting(0, least=0, timing=True)
+    ] = option(0, least=0, timing=True)
     copies: Annotated[
         int,
         tyro.conf.arg(
             help="Copies of every shard, each on another server rank. With 2 or more any rank may die.\n"
             "Project Adam has 3."
         ),
-    ] = setting(1, "parameter server")
+    ] = option(1, needs=["parameter server"])
     dirichlet_prior: Annotated[
         Literal["frequencies", "uniform"] | None,
         tyro.conf.arg(
@@ -141,32 +140,32 @@ else:
 
 @dataclass(frozen=True)
 class _Processes:
-    world: World = setting("auto", resumable=True)
+    world: World = option("auto", resumable=True)
     """single: one process. simulated: all workers in this process, in virtual time. mpi: real processes.
     torch: real processes without MPI, by torch.distributed (Gloo, on CPUs).
     auto: mpi under mpirun or srun, torch under torchrun, else single for one worker, else simulated."""
-    processes: Annotated[int | None, tyro.conf.arg(metavar="INT")] = setting(None, least=1, resumable=True)
+    processes: Annotated[int | None, tyro.conf.arg(metavar="INT")] = option(None, least=1, resumable=True)
     """Processes that carry the workers, with one thread each unless --threads says more. Their number changes no result
     of a strategy in step, and may differ on --resume. By default one a worker, or those that a launcher has started."""
-    survive: bool = setting(False, resumable=True)
+    survive: bool = option(False, resumable=True)
     """When a process dies or freezes, the others take over its workers from the last checkpoint. Needs Open MPI 5."""
-    threads: Annotated[int | None, tyro.conf.arg(metavar="INT")] = setting(
+    threads: Annotated[int | None, tyro.conf.arg(metavar="INT")] = option(
         None, least=1, reason="a process needs at least one thread", local=True
     )
     """Threads of each process; the machine's cores shared out unless given."""
-    split: Annotated[int | Literal["auto"], tyro.conf.arg(metavar="RANKS|auto")] = setting(
-        1, "no parts", least=1, timing=True
+    split: Annotated[int | Literal["auto"], tyro.conf.arg(metavar="RANKS|auto")] = option(
+        1, needs=["no parts"], least=1, timing=True
     )
     """Ranks of each worker, which share out its network: for one that is too large, or too slow, for one process.
     auto: the cheapest way for --workers processes with --batch-size examples each, by a cluster's prices.
     It decides --workers, --cut and --microbatches; the examples of an update stay as many."""
-    cut: Cut = setting("units", "no parts", "split", timing=True)
+    cut: Cut = option("units", needs=["no parts", "split"], timing=True)
     """How --split cuts the network. units: within every layer; convolutional and local layers by image area.
     layers: the lower ones and the upper ones, a pipeline for --microbatches.
     examples: convolutional layers by examples, fully connected ones by units (Krizhevsky 2014)."""
-    microbatches: int = setting(1, "no parts", "split", least=1, timing=True)
+    microbatches: int = option(1, needs=["no parts", "split"], least=1, timing=True)
     """Number of pieces in which a minibatch passes through a pipeline of layers."""
-    recompute: bool = setting(False, "no parts", "split", timing=True)
+    recompute: bool = option(False, needs=["no parts", "split"], timing=True)
     """Spare memory with --microbatches: compute layers again on the way back, and do not keep what they found."""
 
     @property

@@ -19,12 +19,11 @@ from anabranch.objectives.numerics import Numerics
 from anabranch.optim import WEIGHT_DECAY, Decay, RuleName, Schedule
 from anabranch.strategies.catalogue import Options, find
 from anabranch.strategies.declaration import Capabilities
-from anabranch.training.config.declaration import Terms, setting
 from anabranch.training.config.model import PROGRAM, ModelDescription
 from anabranch.training.config.parallel import ParallelOptions as ParallelOptions
 from anabranch.training.config.parallel import RankLayout, plain_strategies
 from anabranch.training.config.parallel import World as World
-from anabranch.utils.fields import Usual
+from anabranch.utils.fields import Usual, option, options_of
 from anabranch.utils.formatting import separated
 
 StopRule = Literal["epochs", "convergence"]
@@ -46,7 +45,7 @@ With --steps plain it is 0 under {plain_strategies()}, as in their papers.
 class DataOptions:
     """What to learn from."""
 
-    data: str = setting("digits", local=True)
+    data: str = option("digits", local=True)
     """digits, mnist, coursera-digits, or a path: a table (.csv, …), arrays (.npz, .mat, …), or a folder of images.
     docs/data.md lists all."""
     labels: Annotated[str | None, tyro.conf.arg(metavar="COLUMN")] = None
@@ -106,16 +105,16 @@ class ModelOptions:
     """dbn:784-500-500-2000 (the input first), mlp:784-500-10, cnn:28x28-conv32@5-max2-512-10, lenet5, lenet5-softmax,
     cifar-quick, or module:function returning a torch module. Plain 'dbn', 'mlp' and 'cnn' fit the data: a dbn has
     three layers for pictures, one of 100 for tables. docs/convolutional.md lists the layers of a cnn."""
-    units: VisibleUnits = setting("bernoulli", "dbn")
+    units: VisibleUnits = option("bernoulli", needs=["dbn"])
     """Visible units of the lowest RBM; gaussian ones have --scale standard unless another is given.
     learnt-gaussian: each learns its variance. potts: a softmax for each column of words or whole numbers."""
-    groups: Annotated[str | None, tyro.conf.arg(metavar="SIZES")] = setting(None, "dbn")
+    groups: Annotated[str | None, tyro.conf.arg(metavar="SIZES")] = option(None, needs=["dbn"])
     """Of potts units, where the data are one-hot already: one size for all groups (21), or each one's (3,2,5)."""
-    initial_std: float = setting(Usual(0.01), "dbn")
+    initial_std: float = option(Usual(0.01), needs=["dbn"])
     """Standard deviation of the initial RBM weights. 0.1 for a DBN that learns in few steps, unless given."""
-    activation: Activation = setting("relu", "activation")
+    activation: Activation = option("relu", needs=["activation"])
     """Activation function of an mlp or a cnn."""
-    mlp_start: Start = setting("fan-in", "mlp")
+    mlp_start: Start = option("fan-in", needs=["mlp"])
     """Initial weights of an mlp, uniform. fan-in: up to 1/sqrt(inputs) on either side of 0.
     glorot: up to sqrt(6/(inputs + outputs)), biases too. unit-interval: from 0 to 1, biases too."""
     outputs: Outputs = "softmax"
@@ -141,61 +140,63 @@ class TrainingOptions:
     batch_size: Annotated[int | None, tyro.conf.arg(metavar="INT")] = None
     """Examples of a minibatch, on each worker. 100 unless given. Less where the data are few:
     a 64th of those that are shared out, but at least 20 of one process, or 5 of a worker that steps by itself."""
-    optimizer: RuleName = setting("sgd", "update rule")
+    optimizer: RuleName = option("sgd", needs=["update rule"])
     """Update rule, as torch has it (adamw: with --weight-decay). Convolutional networks have
     a rule, a rate and a schedule of their own, unless others are given."""
-    learning_rate: float = setting(Usual(0.1), "update rule")
+    learning_rate: float = option(Usual(0.1), needs=["update rule"])
     """Initial learning rate, or --lr for short. By default --steps chooses it."""
-    steps: Steps = setting("auto", resumable=True)
+    steps: Steps = option("auto", resumable=True)
     """How to choose the learning rate, momentum, minibatch and clipping that you do not give.
     suited: to suit the update rule, strategy, number of workers and data.
     plain: fixed defaults. auto: suited, unless you give the phase's learning rate."""
-    momentum: Annotated[float | None, tyro.conf.arg(metavar="FLOAT", help=MOMENTUM)] = setting(None, "update rule")
+    momentum: Annotated[float | None, tyro.conf.arg(metavar="FLOAT", help=MOMENTUM)] = option(
+        None, needs=["update rule"]
+    )
     early_momentum: Annotated[float | None, tyro.conf.arg(metavar="FLOAT")] = None
     """Momentum of sgd during --early-epochs. The default is 0.5, or --momentum if that is less."""
     early_epochs: int = 5
     """Length of the early phase, in epochs."""
-    schedule: Schedule = setting("constant", "update rule")
+    schedule: Schedule = option("constant", needs=["update rule"])
     """How the learning rate changes over the epochs."""
-    warm_up: Annotated[int, tyro.conf.arg(metavar="EPOCHS")] = setting(0, "update rule")
+    warm_up: Annotated[int, tyro.conf.arg(metavar="EPOCHS")] = option(0, needs=["update rule"])
     """Epochs in which the learning rate rises linearly, before --schedule begins."""
-    clip_norm: Annotated[float | None, tyro.conf.arg(metavar="NORM")] = setting(None, "update rule")
+    clip_norm: Annotated[float | None, tyro.conf.arg(metavar="NORM")] = option(None, needs=["update rule"])
     """Scale gradients that are longer down to this norm before the update; inf: never. Workers that push gradients
     scale them before they do. Chosen as --steps says unless given."""
-    accumulate: Annotated[int, tyro.conf.arg(metavar="N")] = setting(1, "update rule")
+    accumulate: Annotated[int, tyro.conf.arg(metavar="N")] = option(1, needs=["update rule"])
     """Make one update for so many minibatches, by the mean of their gradients."""
     decay: Decay = "all"
     """Which parameters adamw decays.
     weights: not biases and normalisation, whose parameters have fewer than two dimensions."""
-    weight_decay: float = setting(WEIGHT_DECAY, "adamw")
+    weight_decay: float = option(WEIGHT_DECAY, needs=["adamw"])
     """Weight decay of adamw. Each update shrinks a parameter by this fraction times the learning rate."""
-    weight_cost: float = setting(0.0002, "dbn")
+    weight_cost: float = option(0.0002, needs=["dbn"])
     """L2 penalty on RBM weights."""
     penalty: float = 0.0
     """L2 penalty on the weights of an mlp or a module, not on biases.
     The loss gains penalty / 2 times their sum of squares, divided by the size of a worker's minibatch."""
-    pretraining: LayerObjective = setting("contrastive", "dbn")
+    pretraining: LayerObjective = option("contrastive", needs=["dbn"])
     """How the layers of a dbn learn.
     contrastive: as RBMs, by contrastive divergence.
     denoising: as autoencoders, which restore corrupted examples."""
-    corruption: float = setting(0.3, "dbn", "denoising")
+    corruption: float = option(0.3, needs=["dbn", "denoising"])
     """Probability that denoising sets an input to 0."""
-    gibbs_steps: int = setting(1, "dbn", "contrastive")
+    gibbs_steps: int = option(1, needs=["dbn", "contrastive"])
     """k of CD-k and PCD-k."""
-    persistent: bool = setting(False, "dbn", "contrastive")
+    persistent: bool = option(False, needs=["dbn", "contrastive"])
     """Persistent contrastive divergence, with as many chains as a minibatch has examples."""
-    temperatures: int = setting(1, "dbn", "contrastive", "whole layers", least=1)
+    temperatures: int = option(1, needs=["dbn", "contrastive", "whole layers"], least=1)
     """Parallel tempering: each --persistent chain has so many, with inverse temperatures evenly from 1 to 0."""
-    centred: bool = setting(False, "dbn", "contrastive", "whole layers")
+    centred: bool = option(False, needs=["dbn", "contrastive", "whole layers"])
     """Centre all units at their means (Melchior et al. 2016): a better likelihood, also of inverted data."""
-    bias_start: BiasStart = setting("zero", "dbn", "whole layers")
+    bias_start: BiasStart = option("zero", needs=["dbn", "whole layers"])
     """Initial visible biases. data: the log-odds of the data's means, or these means themselves for gaussian units."""
-    likelihood_each: Annotated[int | None, tyro.conf.arg(metavar="EPOCHS")] = setting(
-        None, "dbn", "contrastive", "whole layers", least=1
+    likelihood_each: Annotated[int | None, tyro.conf.arg(metavar="EPOCHS")] = option(
+        None, needs=["dbn", "contrastive", "whole layers"], least=1
     )
     """Estimate the log-likelihood of held-out examples so often, roughly, and carefully in the end.
     --patience and --keep best then watch it."""
-    draw: Annotated[str | None, tyro.conf.arg(metavar="PARTS")] = setting(None, "dbn", "contrastive")
+    draw: Annotated[str | None, tyro.conf.arg(metavar="PARTS")] = option(None, needs=["dbn", "contrastive"])
     """Sample binary states in place of an RBM's probabilities. Give one of these, or reconstruction,outputs.
     reconstruction: of the visible units in the negative phase.
     outputs: of the hidden units, from which the next layer learns."""
@@ -204,10 +205,10 @@ class TrainingOptions:
     Asynchronous strategies watch the minibatch loss. Epochs that end with the same push count as one."""
     tolerance: float = 0.01
     """The least fall of the error that counts, as a fraction of the error."""
-    patience: Annotated[int | None, tyro.conf.arg(metavar="EPOCHS")] = setting(None, "network", "in step")
+    patience: Annotated[int | None, tyro.conf.arg(metavar="EPOCHS")] = option(None, needs=["network", "in step"])
     """Early stopping: end after so many epochs without a new lowest loss on the validation part.
     That is held out of the training examples (--validation-fraction)."""
-    keep: Kept = setting("last", "network", "in step")
+    keep: Kept = option("last", needs=["network", "in step"])
     """Which weights to keep. best: those of the epoch with the lowest loss on the validation part."""
     seed: int = 0
     """Seed of all randomness: split, initial weights, order of the data, noise."""
@@ -218,7 +219,7 @@ class TrainingOptions:
     products: Annotated[str, tyro.conf.arg(metavar="NAME")] = "auto"
     """Who multiplies matrices on the CPU: tiled (ours, which skips zeros), torch, onednn or openblas.
     plain: torch, with the bits of a plain loop. auto: plain for small runs, else the fastest here (docs/speed.md)."""
-    device: Device = setting("cpu", resumable=True, local=True)
+    device: Device = option("cpu", resumable=True, local=True)
     """cuda: a GPU for each process; simulated workers share one.
     auto: cuda where torch sees a GPU, else cpu."""
 
@@ -263,27 +264,27 @@ class FineTuningOptions:
     """Passes over the data; 0 leaves the network unsupervised. An upper limit with --finetune-stop convergence."""
     finetune_batch_size: Annotated[int | None, tyro.conf.arg(metavar="INT")] = None
     """As --batch-size."""
-    finetune_optimizer: RuleName = setting("sgd", "fine-tuning")
+    finetune_optimizer: RuleName = option("sgd", needs=["fine-tuning"])
     """Update rule."""
-    finetune_learning_rate: float = setting(Usual(0.5), "fine-tuning")
+    finetune_learning_rate: float = option(Usual(0.5), needs=["fine-tuning"])
     """As --learning-rate."""
-    finetune_momentum: Annotated[float | None, tyro.conf.arg(metavar="FLOAT")] = setting(None, "fine-tuning")
+    finetune_momentum: Annotated[float | None, tyro.conf.arg(metavar="FLOAT")] = option(None, needs=["fine-tuning"])
     """As --momentum."""
-    finetune_clip_norm: Annotated[float | None, tyro.conf.arg(metavar="NORM")] = setting(None, "fine-tuning")
+    finetune_clip_norm: Annotated[float | None, tyro.conf.arg(metavar="NORM")] = option(None, needs=["fine-tuning"])
     """As --clip-norm."""
-    finetune_schedule: Schedule = setting("cosine", "fine-tuning")
+    finetune_schedule: Schedule = option("cosine", needs=["fine-tuning"])
     """How the learning rate changes over the epochs."""
-    finetune_dropout: float = setting(0.0, "fine-tuning")
+    finetune_dropout: float = option(0.0, needs=["fine-tuning"])
     """Probability with which a hidden unit is left out of a step."""
-    finetune_stop: StopRule = setting("epochs", "fine-tuning")
+    finetune_stop: StopRule = option("epochs", needs=["fine-tuning"])
     """convergence: until the RMS error of all patterns has not fallen by the tolerance for three epochs.
     Asynchronous strategies watch the minibatch loss."""
-    finetune_tolerance: float = setting(0.01, "fine-tuning")
+    finetune_tolerance: float = option(0.01, needs=["fine-tuning"])
     """As --tolerance."""
-    finetune_strategy: Annotated[str | None, tyro.conf.arg(metavar="NAME")] = setting(None, "fine-tuning")
+    finetune_strategy: Annotated[str | None, tyro.conf.arg(metavar="NAME")] = option(None, needs=["fine-tuning"])
     """Strategy of fine-tuning; --strategy by default. Each of the two takes the options that it knows.
     Server ranks are idle in a phase that needs none."""
-    finetune_workers: Literal["all", "one"] = setting("all", "fine-tuning")
+    finetune_workers: Literal["all", "one"] = option("all", needs=["fine-tuning"])
     """one: the first worker alone, as De Filippo De Grazia et al. 2012 did."""
 
 
@@ -291,22 +292,22 @@ class FineTuningOptions:
 class RunOptions:
     """Where the results go."""
 
-    out: Annotated[str | None, tyro.conf.arg(metavar="DIR")] = setting(None, resumable=True, local=True)
+    out: Annotated[str | None, tyro.conf.arg(metavar="DIR")] = option(None, resumable=True, local=True)
     """The run's folder, which must not exist or be empty; runs/DATA-MODEL-DATE unless given."""
     test_each_epoch: bool = False
     """Measure and record the test error after every epoch with labels, too."""
-    max_seconds: Annotated[float | None, tyro.conf.arg(metavar="SECONDS")] = setting(None, least=0, resumable=True)
+    max_seconds: Annotated[float | None, tyro.conf.arg(metavar="SECONDS")] = option(None, least=0, resumable=True)
     """End with the last epoch that fits into so much training time. A dbn's layers and fine-tuning share it.
     Resume with a larger value, or inf, to continue a run that the limit ended."""
-    track: Annotated[Literal["wandb", "mlflow"] | None, tyro.conf.arg(metavar="{wandb,mlflow}")] = setting(
+    track: Annotated[Literal["wandb", "mlflow"] | None, tyro.conf.arg(metavar="{wandb,mlflow}")] = option(
         None, resumable=True
     )
     """Log the options and every epoch to Weights & Biases or MLflow, as their own environment variables direct."""
-    checkpoint_seconds: float = setting(10.0, least=0, resumable=True)
+    checkpoint_seconds: float = option(10.0, least=0, resumable=True)
     """Time between checkpoints. Strategies in step write them within an epoch, too; the others at its end."""
-    tensorboard: bool = setting(False, resumable=True)
+    tensorboard: bool = option(False, resumable=True)
     """Write event files for TensorBoard, too, into the run's folder."""
-    verbose: bool = setting(False, resumable=True)
+    verbose: bool = option(False, resumable=True)
     """Show each rank's samples a second, and the share of its time in which it waited, after every epoch."""
     rules: Rules = TODAY
     """Version of the rules that read and scale files and choose defaults.
@@ -414,10 +415,10 @@ class Config:
 
 GROUPS = tuple(group.name for group in fields(Config) if group.name != "user_strategy")
 """The fields of `Config` that hold options. They are the tables of `config.toml`."""
-_FIELDS = [(group, option) for group in GROUPS for option in fields(getattr(Config(), group))]
-GROUP_OF = {option.name: group for group, option in _FIELDS}
-TERMS = {option.name: Terms.of(option) for _, option in _FIELDS}
-"""Of every option, in the order of `--help`."""
+_OPTIONS = [(group, one) for group in GROUPS for one in options_of(type(getattr(Config(), group)), undeclared=True)]
+GROUP_OF = {one.name: group for group, one in _OPTIONS}
+TERMS = {one.name: one for _, one in _OPTIONS}
+"""The declaration of every option, in the order of `--help`."""
 
 
 def grouped(options: Mapping[str, Any]) -> dict[str, dict[str, Any]]:

@@ -2,13 +2,13 @@
 
 import dataclasses
 from pathlib import Path
-from typing import Any, get_type_hints
+from typing import Any
 
 from anabranch.errors import UsageError, unknown_name
 from anabranch.models.convolutional.catalogue import ARCHITECTURES
 from anabranch.training.config.model import ModelDescription
 from anabranch.training.config.schema import GROUPS, Config, RunOptions, TrainingOptions
-from anabranch.utils.toml import read_tables
+from anabranch.utils.toml import dump_dataclass, read_tables, update_dataclass
 
 _PCD = {"persistent": True, "batch_size": 100, "momentum": 0.0, "weight_cost": 0.0, "bias_start": "data"}
 _MELCHIOR: dict[str, dict[str, Any]] = {  # as PyDeep, the library of Melchior, Fischer & Wiskott 2016, has it
@@ -96,46 +96,18 @@ def stored_config(path: Path) -> Config:
 
 
 def updated(config: Config, tables: dict[str, Any], source: str) -> Config:
-    """`config` with the values of nested `tables`; every name and type is checked.
-
-    Raises:
-        UsageError: naming `source`.
-    """
+    """Return `config` with the values of `tables`, after checking every name and type. Errors name `source`."""
     changes = {}
-    groups = {name: getattr(config, name) for name in GROUPS}
     for name, table in tables.items():
-        if name not in groups:
-            raise unknown_name(f"table in {source}", name, groups)
-        if not isinstance(table, dict):
-            raise UsageError(f"{source}: '{name}' must be a table of options, [{name}], not the value {table!r}.")
-        changes[name] = _updated_group(groups[name], table, f"{source}, [{name}]")
+        if name not in GROUPS:
+            raise unknown_name(f"table in {source}", name, GROUPS)
+        changes[name] = update_dataclass(getattr(config, name), table, source, name)
     return dataclasses.replace(config, **changes)
 
 
 def tables(config: Config) -> dict[str, dict[str, Any]]:
-    """The options as nested tables; those without a value are left out, for TOML has no null."""
-    groups = {name: dataclasses.asdict(getattr(config, name)) for name in GROUPS}
-    return {
-        group: {name: value for name, value in options.items() if value is not None}
-        for group, options in groups.items()
-    }
-
-
-def _updated_group(group: Any, table: dict[str, Any], source: str) -> Any:
-    from typeguard import TypeCheckError, check_type  # it is slow to import, and only files need it
-
-    hints = get_type_hints(type(group))
-    for name, value in table.items():
-        if name not in hints:
-            raise unknown_name(f"option in {source}:", name, hints)
-        try:
-            check_type(value, hints[name])
-        except TypeCheckError as error:
-            reason = " ".join(str(error).split())  # of a union it has a line for each member
-            raise UsageError(f"{source}: {name} = {value!r} does not fit: {reason}.") from error
-        if isinstance(value, bool) and hints[name] is not bool:  # to Python a bool is an int
-            raise UsageError(f"{source}: {name} = {value!r} does not fit: it is no yes or no.")
-    return dataclasses.replace(group, **table)
+    """Return the tables of `config.toml`. Options that are None are left out."""
+    return {name: dump_dataclass(getattr(config, name)) for name in GROUPS}
 
 
 def with_usual(config: Config, model: str, target: str | None = None) -> Config:

@@ -1,0 +1,28 @@
+"""The declarations of a run's options, and the part of a `Config` that is not an option."""
+
+import pickle
+from dataclasses import dataclass, replace
+from typing import get_args
+
+from anabranch.strategies import Downpour
+from anabranch.strategies.catalogue import inspect_strategy
+from anabranch.training.config.checks import Need
+from anabranch.training.config.schema import TERMS, Config
+from anabranch.training.config.tables import tables
+
+
+def test_every_declared_need_is_checked() -> None:
+    assert {need for option in TERMS.values() for need in option.needs} == set(get_args(Need))
+
+
+def test_config_of_a_local_strategy_class_is_stored_and_pickled_without_the_class() -> None:
+    @dataclass(frozen=True)
+    class Local(Downpour):
+        pass
+
+    labelled = Config().changed(strategy="python:Local")
+    config = replace(labelled, user_strategy=inspect_strategy(Local))
+    assert tables(config) == tables(labelled)
+    restored = pickle.loads(pickle.dumps(config)).changed(workers=2, server="ranks:1")
+    assert restored.capabilities().asynchronous
+    assert restored.layout.ranks == 3
