@@ -3,8 +3,7 @@
 import pytest
 import torch
 
-from anabranch.comm.mpi.reduce import chunks
-from anabranch.comm.reduce import reduce_in_order
+from anabranch.comm.reduce import chunks, reduce_in_order
 
 
 def test_the_order_is_the_ranks() -> None:

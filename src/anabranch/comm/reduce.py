@@ -1,9 +1,11 @@
-"""The arithmetic of reductions, shared by all worlds so that all worlds give equal bits.
+"""Reductions in rank order, shared by all backends so that their results are bitwise identical.
 
-Rows are added in rank order, `((x0 + x1) + x2) + …`. Half precision is added in float32 and rounded once.
+Rows are added in rank order, `((x0 + x1) + x2) + …`. Half precision is accumulated in float32 and rounded once.
+`reduce_in_order` is the arithmetic, and `OrderedReducer` is the allreduce built on it.
 """
 
-from collections.abc import Iterator, Sequence
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterator, Sequence
 
 import torch
 from torch import Tensor
@@ -11,24 +13,30 @@ from torch import Tensor
 from anabranch.comm.base import Op
 
 HALF = frozenset({torch.bfloat16, torch.float16})
+SMALL = 256 * 1024  # bytes of all ranks together; below this, one allgather beats two exchanges of chunks
+
+BinaryOp = Callable[[Tensor, Tensor], Tensor]
+"""An elementwise function such as `torch.mul`, for the reductions that `Op` does not name."""
 
 
-def reduce_in_order(rows: Sequence[Tensor] | Tensor, op: Op, out: Tensor) -> None:
-    """Reduce `rows` (one [n] a rank, or [size, n]) into `out` [n].
+def reduce_in_order(rows: Sequence[Tensor] | Tensor, op: Op | BinaryOp, out: Tensor) -> None:
+    """Reduce `rows` (one [n] per rank, or [size, n]) into `out` [n].
 
-    `out` may be the first row, no other. A NaN in any row makes the result NaN, for "max" and "min" too.
+    `out` may be the first row, but no other. A NaN in any row makes the result NaN, also for "max" and "min".
     """
-    if op in ("max", "min"):
-        _extreme(rows, op, out)
+    if callable(op):
+        _fold(rows, op, out)
+    elif op in ("max", "min"):
+        _reduce_extreme(rows, op, out)
     elif out.dtype in HALF:
         total = rows[0].float()
-        _add(iter(rows), total)
+        _add_remaining(iter(rows), total)
         if op == "mean":
             divide(total, len(rows))
         out.copy_(total)
     else:
         if len(rows) > 1:
-            _add(iter(rows[1:]), torch.add(rows[0], rows[1], out=out))
+            _add_remaining(iter(rows[1:]), torch.add(rows[0], rows[1], out=out))
         elif out is not rows[0]:
             out.copy_(rows[0])
         if op == "mean":
@@ -40,13 +48,14 @@ def divide(x: Tensor, size: int) -> None:
     x.div_(size)
 
 
-def _add(rows: Iterator[Tensor], total: Tensor) -> None:
+def _add_remaining(rows: Iterator[Tensor], total: Tensor) -> None:
+    """Add all rows but the first, which `total` already contains."""
     next(rows)
     for row in rows:
         total.add_(row)
 
 
-def _extreme(rows: Sequence[Tensor] | Tensor, op: Op, out: Tensor) -> None:
+def _reduce_extreme(rows: Sequence[Tensor] | Tensor, op: Op, out: Tensor) -> None:
     choose = torch.maximum if op == "max" else torch.minimum
     if out is not rows[0]:
         out.copy_(rows[0])
@@ -54,15 +63,87 @@ def _extreme(rows: Sequence[Tensor] | Tensor, op: Op, out: Tensor) -> None:
         choose(out, rows[rank], out=out)
 
 
+def _fold(rows: Sequence[Tensor] | Tensor, op: BinaryOp, out: Tensor) -> None:
+    total = rows[0].float() if out.dtype in HALF else rows[0]
+    for row in rows[1:]:
+        total = op(total, row)
+    out.copy_(total)
+
+
+def chunks(length: int, size: int) -> tuple[list[int], list[int]]:
+    """Return the lengths and starts of `size` chunks of `length` elements. The lengths differ by at most one."""
+    base, extra = divmod(length, size)
+    counts = [base + (rank < extra) for rank in range(size)]
+    starts = [rank * base + min(rank, extra) for rank in range(size)]
+    return counts, starts
+
+
 class Workspace:
-    """Memory that is kept from one operation to the next, for whatever dtype and device."""
+    """A scratch buffer that is reused between operations, for any dtype and device."""
 
     def __init__(self) -> None:
         self._memory = torch.empty(0, dtype=torch.uint8)
 
     def take(self, count: int, like: Tensor) -> Tensor:
-        """[count] elements of the dtype and on the device of `like`, with any contents; valid until the next `take`."""
+        """Return `count` uninitialized elements with the dtype and device of `like`, valid until the next call."""
         size = count * like.itemsize
         if self._memory.numel() < size or self._memory.device != like.device:
             self._memory = torch.empty(size, dtype=torch.uint8, device=like.device)
         return self._memory[:size].view(like.dtype)
+
+
+class OrderedReducer(ABC):
+    """Allreduce and reduce-scatter in rank order. A subclass supplies the collectives that move the data.
+
+    A small tensor is gathered on every rank, and each rank reduces all of it. A large tensor is split into one chunk
+    per rank: rank r receives chunk r from every rank and reduces it, and then all ranks gather the reduced chunks.
+    """
+
+    def __init__(self, rank: int, size: int) -> None:
+        self._rank, self._size = rank, size
+        self._rows, self._chunk = Workspace(), Workspace()
+
+    def allreduce(self, x: Tensor, op: Op | BinaryOp) -> None:
+        """Reduce the flat `x` [n] over all ranks, in place."""
+        if self._try_native_allreduce(x, op):
+            return
+        if x.nbytes * self._size < SMALL:
+            rows = self._rows.take(self._size * len(x), x)
+            self._allgather(x, rows)
+            reduce_in_order(rows.view(self._size, -1).unbind(), op, x)
+        else:
+            counts = self._count_chunks(len(x))
+            chunk = self._get_chunk_buffer(x, counts)
+            self.reduce_scatter(x, counts, chunk[: counts[self._rank]], op)
+            self._allgather_chunks(chunk, x, counts)
+
+    def reduce_scatter(self, x: Tensor, counts: Sequence[int], out: Tensor, op: Op | BinaryOp) -> None:
+        """Reduce `x` [sum(counts)] over all ranks, and write this rank's chunk to `out`, which may overlap `x`."""
+        count = counts[self._rank]
+        rows = self._rows.take(self._size * count, x)
+        self._alltoall(x, counts, rows)
+        reduce_in_order(rows.view(self._size, count).unbind(), op, out)
+
+    def _try_native_allreduce(self, x: Tensor, op: Op | BinaryOp) -> bool:  # noqa: ARG002
+        """Reduce `x` with the library's own allreduce if its result is acceptable. Return whether it was used."""
+        return False
+
+    def _count_chunks(self, length: int) -> list[int]:
+        """Return the number of elements that each rank reduces."""
+        return chunks(length, self._size)[0]
+
+    def _get_chunk_buffer(self, x: Tensor, counts: Sequence[int]) -> Tensor:
+        """Return the buffer for this rank's reduced chunk of `x`. It may be padded at the end."""
+        return self._chunk.take(counts[self._rank], x)
+
+    @abstractmethod
+    def _allgather(self, x: Tensor, rows: Tensor) -> None:
+        """Concatenate every rank's `x` [n] into `rows` [size * n]."""
+
+    @abstractmethod
+    def _alltoall(self, x: Tensor, counts: Sequence[int], rows: Tensor) -> None:
+        """Send chunk r of `x` to rank r, and concatenate the received chunks into `rows` [size * counts[rank]]."""
+
+    @abstractmethod
+    def _allgather_chunks(self, chunk: Tensor, x: Tensor, counts: Sequence[int]) -> None:
+        """Concatenate every rank's `chunk`, a buffer from `_get_chunk_buffer`, into `x` [sum(counts)]."""

@@ -15,7 +15,7 @@ from anabranch.comm.mpi import MpiCommunicator
 from anabranch.comm.mpi.library import MPI
 from anabranch.distributed.collectives import Collectives, check, flat, put
 from anabranch.distributed.messages import Anybody, MessageWork
-from anabranch.distributed.reductions import Reductions, check_reduction
+from anabranch.distributed.reductions import OPS, GroupReducer, check_reduction
 from anabranch.distributed.work import CollectiveWork, Ordered, leave_alone
 from anabranch.errors import UsageError
 
@@ -32,7 +32,7 @@ class MpiProcessGroup(ProcessGroup):
         self._store = store
         self._rank, self._size, self._seconds = comm.Get_rank(), comm.Get_size(), seconds
         self._collectives = Collectives(comm, seconds)
-        self._reductions = Reductions(self._collectives)
+        self._reducer = GroupReducer(self._collectives)
         self._ordered = Ordered()
         self._messages = MpiCommunicator(comm)
         self._anybody = Anybody(self._messages)
@@ -73,7 +73,7 @@ class MpiProcessGroup(ProcessGroup):
         def run() -> None:
             for x in tensors:
                 values = flat(x)
-                self._reductions.allreduce(values, op)
+                self._reducer.allreduce(values, OPS[op])
                 put(values, x)
 
         work = self._start("all_reduce", run, tensors, opts)
@@ -90,7 +90,7 @@ class MpiProcessGroup(ProcessGroup):
 
         def run() -> None:
             values = flat(x)
-            self._reductions.reduce(values, op, opts.rootRank)
+            self._reducer.reduce(values, OPS[op], opts.rootRank)
             put(values, x)
 
         return self._start("reduce", run, tensors, opts)
@@ -102,7 +102,7 @@ class MpiProcessGroup(ProcessGroup):
 
         def run() -> None:
             values = flat(out)
-            self._reductions.reduce_scatter(_join(parts), [x.numel() for x in parts], values, op)
+            self._reducer.reduce_scatter(_join(parts), [x.numel() for x in parts], values, OPS[op])
             put(values, out)
 
         return self._start("reduce_scatter", run, outputs, opts)
@@ -119,7 +119,7 @@ class MpiProcessGroup(ProcessGroup):
         def run() -> None:
             for out, x in zip(outputs, inputs, strict=True):
                 values = flat(out)
-                self._reductions.reduce_scatter(flat(x), [out.numel()] * self._size, values, op)
+                self._reducer.reduce_scatter(flat(x), [out.numel()] * self._size, values, OPS[op])
                 put(values, out)
 
         return self._start("reduce_scatter", run, outputs, opts)

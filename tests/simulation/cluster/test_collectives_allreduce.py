@@ -1,14 +1,13 @@
 """Prices of allreduce, by hand: 64 bytes take 4 s inside a node, 8 s between nodes, 1 s to add."""
 
 from dataclasses import replace
-from importlib.util import find_spec
-from pathlib import Path
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from network_helpers import block, flat, network
 
+from anabranch.comm import reduce
 from anabranch.simulation.cluster.collectives import (
     NATIVE,
     SMALL,
@@ -123,8 +122,5 @@ def test_the_ordered_algorithm_changes_where_it_does_on_mpi() -> None:
 
 
 def test_the_threshold_is_that_of_our_mpi() -> None:
-    spec = find_spec("anabranch.comm.mpi.reduce")  # read, for importing it would start MPI
-    assert spec is not None
-    assert spec.origin is not None
-    assert "\nSMALL = 256 * 1024 " in Path(spec.origin).read_text()
+    assert SMALL == reduce.SMALL
     assert SMALL == 256 * 1024

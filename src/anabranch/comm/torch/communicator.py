@@ -22,9 +22,8 @@ from anabranch.comm.mapped import machine, open_shared
 from anabranch.comm.reduce import reduce_in_order
 from anabranch.comm.requests import Done
 from anabranch.comm.shared_reduce import SharedReducer
-from anabranch.comm.torch.group import ProcessGroup, Rendezvous, as_bytes, disconnect, make_group, meet
+from anabranch.comm.torch.group import GlooReducer, ProcessGroup, Rendezvous, as_bytes, disconnect, make_group, meet
 from anabranch.comm.torch.messages import Group, Post, Sending
-from anabranch.comm.torch.reduce import Reducer
 from anabranch.errors import ReceiveTimeout, Unsupported, flag
 
 
@@ -136,7 +135,7 @@ class TorchCommunicator:
             assert process.met is not None
             self._group = make_group(process.met, name, rank, self.size)
             process.groups.add(self._group)
-            self._reducer, self._shared = Reducer(self._group), SharedReducer(self)
+            self._reducer, self._shared = GlooReducer(self._group), SharedReducer(self)
 
     @classmethod
     def world(cls) -> "TorchCommunicator":

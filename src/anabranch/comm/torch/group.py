@@ -1,4 +1,4 @@
-"""Gloo process groups and their rendezvous, independent of torch's global group."""
+"""Gloo process groups, their rendezvous and their allreduce, independent of torch's global group."""
 
 import hashlib
 import json
@@ -21,7 +21,9 @@ from torch import Tensor
 from torch._C._distributed_c10d import FileStore, PrefixStore, ProcessGroupGloo, Store, Work
 from torch.distributed.rendezvous import rendezvous
 
+from anabranch.comm.base import Op
 from anabranch.comm.processes import await_ranks
+from anabranch.comm.reduce import BinaryOp, OrderedReducer, divide
 from anabranch.errors import UsageError
 from anabranch.utils.launch_info import STORE, group_ranks, on_one_machine, torch_ranks
 
@@ -201,3 +203,42 @@ def disconnect(group: ProcessGroup) -> None:
 def as_bytes(x: Tensor) -> Tensor:
     """The memory of the contiguous `x`, of whatever dtype, as Gloo can move it."""
     return x.view(-1).view(torch.uint8)
+
+
+class GlooReducer(OrderedReducer):
+    """Allreduce over one process group. Gloo's own adds along a ring, so its rounding depends on the tensor length."""
+
+    _NATIVE_DTYPES = frozenset({torch.float32, torch.float64, torch.int32, torch.int64})  # Gloo adds them as torch does
+
+    def __init__(self, group: ProcessGroup) -> None:
+        super().__init__(group.rank(), group.size())
+        self._group = group
+
+    def _try_native_allreduce(self, x: Tensor, op: Op | BinaryOp) -> bool:
+        if self._size != 2 or op not in ("sum", "mean") or x.dtype not in self._NATIVE_DTYPES:
+            return False
+        self._group.allreduce([x]).wait()  # a + b = b + a
+        if op == "mean":
+            divide(x, self._size)
+        return True
+
+    def _count_chunks(self, length: int) -> list[int]:
+        # Gloo gathers only chunks of equal length. All padding goes at the end, where it is easy to drop.
+        longest = -(-length // self._size)
+        return [max(0, min(longest, length - rank * longest)) for rank in range(self._size)]
+
+    def _get_chunk_buffer(self, x: Tensor, counts: Sequence[int]) -> Tensor:
+        return self._chunk.take(counts[0], x)
+
+    def _allgather(self, x: Tensor, rows: Tensor) -> None:
+        self._group._allgather_base(as_bytes(rows), as_bytes(x)).wait()
+
+    def _alltoall(self, x: Tensor, counts: Sequence[int], rows: Tensor) -> None:
+        send_bytes = [x.itemsize * count for count in counts]
+        receive_bytes = [send_bytes[self._rank]] * self._size
+        self._group.alltoall_base(as_bytes(rows), as_bytes(x), receive_bytes, send_bytes).wait()
+
+    def _allgather_chunks(self, chunk: Tensor, x: Tensor, counts: Sequence[int]) -> None:  # noqa: ARG002
+        padded = self._rows.take(self._size * len(chunk), x)
+        self._allgather(chunk, padded)
+        x.copy_(padded[: len(x)])
