@@ -96,13 +96,13 @@ def total(
 
 
 def crossing(client: Client, server: int, what: RequestHeader) -> Request:
-    """As `Client.ask`; but the first worker is late at the second server, and the second worker at the first server."""
-    if what.kind == Kind.FAREWELL and (client._comm.rank, server) in ((2, 1), (3, 0)):
+    """Send like `Client`, but delay the first worker at the second server, and the second worker at the first."""
+    if what.kind == Kind.FINISH and (client._comm.rank, server) in ((2, 1), (3, 0)):
         time.sleep(0.6 if server else 0.2)
     return ask(client, server, what)
 
 
-ask = Client.ask
+ask = Client.send_header
 
 
 def main(path: Path) -> None:
@@ -119,7 +119,9 @@ def main(path: Path) -> None:
     for hosting in (Hosting(), Hosting("window", placing="hashed"), Hosting("ranks", 1), Hosting("shared")):
         for update in (Add(), Put()):
             add(hosting, update)
-    with patch.object(Client, "ask", crossing):  # servers that part with workers as they come wait for each other
+    with patch.object(
+        Client, "send_header", crossing
+    ):  # servers that part with workers as they come wait for each other
         add(Hosting("ranks", 2, "hashed"), Add(), LONG)
 
 

@@ -35,7 +35,7 @@ def test_an_answer_comes_back(answer: Answer) -> None:
 @given(st.builds(TaskStatus, EXACT, EXACT, EXACT, EXACT), EXACT)
 def test_answers_tell_how_the_task_stands(status: TaskStatus, version: int) -> None:
     """The epoch with a quorum alone: without one they are as long as they were."""
-    long, short = (kind.read(kind.telling(status, version).tensor()) for kind in (EpochAnswer, Answer))
+    long, short = (kind.read(kind.from_status(status, version).tensor()) for kind in (EpochAnswer, Answer))
     assert long.version == short.version == version
     assert long.status == status
     assert short.status == replace(status, epoch=0)
@@ -50,7 +50,7 @@ def test_the_last_word_comes_back(final: Final) -> None:
 def test_fields_have_their_places() -> None:
     assert RequestHeader(Kind.PUSH, 2, 3, 4, 0.5, 6, 7, 0.25, 8).tensor().tolist() == [1, 2, 3, 4, 0.5, 6, 7, 0.25, 8]
     assert Answer(1, 2, 3, 4).tensor().tolist() == [1, 2, 3, 4]
-    assert RequestHeader(Kind.REST, version=3).tensor().tolist() == [4, 0, 3, 0, 0, 0, 0, 0, 0]
+    assert RequestHeader(Kind.GATHER, version=3).tensor().tolist() == [4, 0, 3, 0, 0, 0, 0, 0, 0]
 
 
 def test_tags_differ() -> None:

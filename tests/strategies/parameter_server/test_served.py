@@ -95,8 +95,8 @@ class Served:
         for done in server.serve():
             self.yielded.append(done)
         if comm.rank == 0:
-            server.call(Kind.CLOSE, 0)
-            self.labours = server.labours
+            server.notify_servers(Kind.CLOSE, 0)
+            self.labours = list(server.worker_totals.values())
         server.dismiss(Final(FINISHED, 2), [0.5, 0.25])
         return None
 
@@ -305,16 +305,16 @@ def begins_a_push(comm: SimulatedCommunicator, client: Client) -> None:
     """Dies with the header sent, and the weights not."""
     fetch(client, 5)
     comm.elapse(1)
-    client.ask(0, RequestHeader(Kind.PUSH, 0, 0, 5, 1.5, taken=5)).wait()
+    client.send_header(0, RequestHeader(Kind.PUSH, 0, 0, 5, 1.5, taken=5)).wait()
     raise RankDied
 
 
 def pushes_a_part(comm: SimulatedCommunicator, client: Client) -> None:
     """Dies with the first shard pushed, and the second's header sent. Its examples have counted with the first."""
     fetch(client, 5)
-    client.ask(0, RequestHeader(Kind.PUSH, 0, 0, 5, 1.5, taken=5)).wait()
+    client.send_header(0, RequestHeader(Kind.PUSH, 0, 0, 5, 1.5, taken=5)).wait()
     comm.send(torch.ones(2), 0, Tag.PAYLOAD)
-    client.ask(client._shards.pieces[1].owner, RequestHeader(Kind.PUSH, 1)).wait()
+    client.send_header(client.shards.pieces[1].owner, RequestHeader(Kind.PUSH, 1)).wait()
     raise RankDied
 
 
@@ -323,7 +323,7 @@ def leaves_an_answer(comm: SimulatedCommunicator, client: Client) -> None:
     _, versions = fetch(client, 5)
     push(client, 1.0, versions)
     comm.elapse(1)
-    client.ask(0, RequestHeader(Kind.FETCH, 0, taken=12)).wait()
+    client.send_header(0, RequestHeader(Kind.FETCH, 0, taken=12)).wait()
     raise RankDied
 
 
@@ -348,7 +348,7 @@ def goes_without_farewell(comm: SimulatedCommunicator, client: Client) -> None:
 def is_lost_in_its_farewell(comm: SimulatedCommunicator, client: Client) -> None:
     """Says it, and dies before it tells what it did."""
     push(client, 1.0, fetch(client, 5)[1])
-    client.ask(0, RequestHeader(Kind.FAREWELL, taken=5)).wait()
+    client.send_header(0, RequestHeader(Kind.FINISH, taken=5)).wait()
     raise RankDied
 
 
@@ -381,7 +381,7 @@ def test_one_that_has_said_farewell_and_dies_is_not_missed() -> None:
 
     def leaves(comm: SimulatedCommunicator, client: Client) -> None:
         push(client, 1.0, fetch(client, 5)[1])
-        client.ask(0, RequestHeader(Kind.FAREWELL, taken=5)).wait()
+        client.send_header(0, RequestHeader(Kind.FINISH, taken=5)).wait()
         comm.send(LABOUR.tensor(), 0, Tag.PAYLOAD)
         raise RankDied
 

@@ -9,13 +9,11 @@ from anabranch.comm.costs import RankDied
 from anabranch.comm.simulated import SimulatedCommunicator
 from anabranch.errors import PeerLost
 from anabranch.optim import Rule
-from anabranch.strategies.parameter_server.messages import Tag
-from anabranch.strategies.parameter_server.outbox import Outbox
+from anabranch.strategies.parameter_server.messages import Outbox, Tag
 from anabranch.strategies.parameter_server.partition import Piece, contiguous, hashed
 from anabranch.strategies.parameter_server.replicated.holders import AllCopiesLost, Holders, holders, order
-from anabranch.strategies.parameter_server.replicated.messages import Between, Order, Parcel
-from anabranch.strategies.parameter_server.replicated.replication import Backups, Replication
-from anabranch.strategies.parameter_server.replicated.shard import ShardCopy, Snapshot
+from anabranch.strategies.parameter_server.replicated.messages import Payload, ReplicatedHeader, ServerKind
+from anabranch.strategies.parameter_server.replicated.replication import Backups, Replication, ShardCopy, Snapshot
 from anabranch.strategies.parameter_server.update import Add, Descend
 
 
@@ -46,12 +44,12 @@ def test_a_death_is_learnt_once_and_may_be_inferred() -> None:
     known = Holders(contiguous(9, 3), 2)
     assert [known.of(shard) for shard in range(3)] == [(0, 1), (1, 2), (2, 0)]
     assert known.before(0, 2) == {0, 1}  # who is asked as the third must be the first that lives
-    assert known.bury([1, 7])  # of whom one is a worker
-    assert not known.bury([1])
+    assert known.remove_failed([1, 7])  # of whom one is a worker
+    assert not known.remove_failed([1])
     assert [known.of(shard) for shard in range(3)] == [(0, 2), (2, 0), (2, 0)]
     assert known.led_by(2) == [1, 2]
     with pytest.raises(AllCopiesLost, match="servers 0, 1, 2 are lost"):
-        known.bury([0, 2])
+        known.remove_failed([0, 2])
 
 
 def test_all_inherit_from_a_dead_server() -> None:
@@ -59,23 +57,23 @@ def test_all_inherit_from_a_dead_server() -> None:
     shards = hashed(12, 4, 1)
     known = Holders(shards, 2)
     theirs = known.led_by(1)
-    known.bury([1])
+    known.remove_failed([1])
     assert len(theirs) == 3
     assert sorted(known.primary(shard) for shard in theirs) == [0, 2, 3]
 
 
 def test_an_answer_waits_for_the_slowest_holder() -> None:
     backups = Backups([1, 2])
-    backups.promise(1, 7, 70)
-    backups.promise(2, 8, 80)
-    backups.keeps(1, 2)
-    assert list(backups.due()) == []
-    backups.keeps(2, 1)
-    assert list(backups.due()) == [(7, 70)]
-    assert backups.owes
-    backups.lose([2])
-    assert list(backups.due()) == [(8, 80)]
-    assert not backups.owes
+    backups.defer_reply(1, 7, 70)
+    backups.defer_reply(2, 8, 80)
+    backups.acknowledge(1, 2)
+    assert list(backups.pop_due_replies()) == []
+    backups.acknowledge(2, 1)
+    assert list(backups.pop_due_replies()) == [(7, 70)]
+    assert backups.has_deferred_replies
+    backups.remove_failed([2])
+    assert list(backups.pop_due_replies()) == [(8, 80)]
+    assert not backups.has_deferred_replies
 
 
 @pytest.mark.parametrize("rule", [Rule("sgd", momentum=0.9, schedule="linear", epochs=4), Rule("adam"), Rule()])
@@ -84,7 +82,7 @@ def test_a_copy_of_a_copy_goes_on_to_the_same_bits(rule: Rule) -> None:
     first, second = (ShardCopy(piece, weights, Descend(rule)) for _ in range(2))
     for number in range(1, 4):
         first.apply(torch.tensor([0.1, 0.2, 0.3]) * number, number - 1, 5, number, number // 2)
-    second.restore(first.parcel())
+    second.restore(first.export())
     assert second.has(5, 3)
     assert not second.has(5, 4)
     assert not second.has(6, 1)
@@ -115,15 +113,15 @@ def test_a_push_that_was_passed_on_in_part_is_not_applied() -> None:
 
     def program(comm: SimulatedCommunicator) -> tuple[bool, Tensor]:
         if comm.rank == 0:
-            comm.send(Order(Between.ENTRY, 0, number=1, worker=2, sequence=1).tensor(), 1, Tag.REQUEST)
+            comm.send(ReplicatedHeader(ServerKind.ENTRY, 0, number=1, worker=2, sequence=1).tensor(), 1, Tag.REQUEST)
             comm.send(torch.ones(2), 1, Tag.PAYLOAD)
             raise RankDied
         how = Holders(shards, 2), shards, torch.zeros(4), Add(), None
-        copies = Replication(comm, Outbox(comm), *how, lambda _: None, lambda: Parcel.of({}, {}, cpu))
-        header = Order.room()
+        copies = Replication(comm, Outbox(comm), *how, lambda _: None, lambda: Payload.pack({}, {}, cpu))
+        header = ReplicatedHeader.room()
         comm.recv(header, 0, Tag.REQUEST)
         with pytest.raises(PeerLost):
-            copies.follow(0, Order.read(header))
+            copies.follow(0, ReplicatedHeader.read(header))
         return copies[0].has(2, 1), copies[0].weights
 
     found = SimulatedWorld(2).run(program)[1]

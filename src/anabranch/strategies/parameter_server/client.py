@@ -1,105 +1,271 @@
-"""The worker's side of served parameters: each server rank holds shards, and answers whoever asks first."""
+"""The worker's side of the parameter-server protocol.
 
-from collections.abc import Sequence
+`BaseClient` encodes requests and tracks the task's status. `Client` sends them to shards that exist once, and
+`replicated.client.ReplicatedClient` to shards that have copies. Both implement `transport.Transport`.
+"""
+
+from abc import ABC, abstractmethod
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
+from functools import partial
 
 import torch
 from torch import Tensor
 
 from anabranch.comm.abilities import offstage
-from anabranch.comm.base import Request
+from anabranch.comm.base import Communicator, Request
 from anabranch.comm.requests import Every
 from anabranch.objectives.factors import SufficientFactors
-from anabranch.strategies.parameter_server.connection import Arriving, Connection, Hearing
-from anabranch.strategies.parameter_server.messages import Final, Kind, RequestHeader, Tag, packed
-from anabranch.strategies.parameter_server.transport import PushInfo, WorkerTotals
+from anabranch.strategies.parameter_server.encoder import Encoder, Mirror
+from anabranch.strategies.parameter_server.messages import Answer, Final, Kind, RequestHeader, Tag, packed
+from anabranch.strategies.parameter_server.partition import Partition
+from anabranch.strategies.parameter_server.transport import PushInfo, TaskStatus, WorkerTotals
+
+Body = Sequence[tuple[Tensor, Tag]]
+"""The messages that follow a request's header, with their tags."""
+
+CompressedShards = dict[int, tuple[Mirror, Tensor, Tensor]]
+"""The compressed shards of a fetch in flight, by index: the decoder, the message and the destination."""
 
 
-class Client(Connection):
-    """One worker's way to the shards: see `anabranch.strategies.parameter_server.transport.Transport`.
+class PendingReply:
+    """A request in flight whose answers begin with headers. The first header reports the task's status.
 
-    A fetch brings news of the task. So that who seldom fetches knows of its end, and can tell of a signal, a push that
-    follows another one without a fetch asks for the news alone.
+    Args:
+        request: completes when all answers have arrived.
+        headers: the buffers for the answer headers. A fetch has one per shard.
+        answer_type: the layout of the headers.
+        on_status: called with the task's status.
+        compressed: the shards to decode on arrival.
+
+    Attributes:
+        versions: the shard version in each header. Empty until the request completes.
     """
 
-    _asked = False  # since the last push
+    def __init__(
+        self,
+        request: Request,
+        headers: Sequence[Tensor],
+        answer_type: type[Answer],
+        on_status: Callable[[TaskStatus], None],
+        compressed: CompressedShards,
+    ) -> None:
+        self.versions: Sequence[int] = ()
+        self._request, self._headers, self._answer_type = request, headers, answer_type
+        self._on_status, self._compressed = on_status, compressed
 
-    def start_fetch(self, out: Tensor, taken: int) -> Hearing:
-        """Get the parameters into `out` [P]."""
-        self._taken, self._asked = taken, True
-        pieces = self._shards.pieces
-        sent = [
-            self.ask(piece.owner, RequestHeader(Kind.FETCH, number, taken=taken, stop=self._why))
-            for number, piece in enumerate(pieces)
+    def done(self) -> bool:
+        """Return whether all answers have arrived."""
+        if self._request.done():
+            self._read_answers()
+            return True
+        return False
+
+    def wait(self) -> None:
+        """Block until all answers have arrived."""
+        self._request.wait()
+        self._read_answers()
+
+    def _read_answers(self) -> None:
+        if self.versions:
+            return
+        answers = [self._answer_type.read(header) for header in self._headers]
+        self.versions = [answer.version for answer in answers]
+        for mirror, message, destination in self._compressed.values():
+            mirror.decode(message, destination)
+        self._on_status(answers[0].status)
+
+
+class BaseClient(ABC):
+    """One worker's connection to the servers. A subclass decides which server gets a request, and when.
+
+    Args:
+        comm: ranks 0, 1, … are the servers.
+        shards: the partition of the parameters over all servers.
+        buffers: this worker's model buffers.
+        encoder: encodes pushes. Default: no compression.
+        answer_type: the layout of answer headers, which must match the servers'.
+    """
+
+    def __init__(
+        self,
+        comm: Communicator,
+        shards: Partition,
+        buffers: Sequence[Tensor] = (),
+        encoder: Encoder | None = None,
+        answer_type: type[Answer] = Answer,
+    ) -> None:
+        self.shards, self.encoder = shards, encoder or Encoder()
+        self.status, self.staleness = TaskStatus(), Counter[int]()
+        self.fetched_bytes = self.pushed_bytes = 0
+        self._comm, self._buffers, self._answer_type = comm, buffers, answer_type
+        self._mirrors: dict[int, tuple[int, Mirror]] = {}  # by shard, with the server that has the matching mirror
+        self._taken = self._pushed_examples = self._stop_reason = 0
+
+    @abstractmethod
+    def start_fetch(self, out: Tensor, taken: int) -> PendingReply:
+        """Start fetching the parameters into `out` [P]. `taken` counts the examples that this worker has started."""
+
+    @abstractmethod
+    def start_push(
+        self, x: Tensor, versions: Sequence[int], note: PushInfo, factors: Sequence[SufficientFactors] = ()
+    ) -> Request:
+        """Start pushing `x` [P], which was computed from shards of these `versions`."""
+
+    @abstractmethod
+    def await_end(self, epoch: int) -> Request:
+        """Report that this worker has finished its pass of `epoch`. Completes when a quorum has, or the task stops."""
+
+    @abstractmethod
+    def roster(self, workers: int) -> frozenset[int]:
+        """Return the indices, below `workers`, of the workers that are known to have failed."""
+
+    def wish(self, why: int) -> None:
+        """Ask all workers to stop for the reason `why`, with the next request."""
+        self._stop_reason = why
+
+    def send_header(self, server: int, header: RequestHeader) -> Request:
+        """Start sending the header of a request."""
+        return self._comm.isend(header.tensor(), server, Tag.REQUEST)
+
+    def _send_request(self, server: int, header: RequestHeader, body: Body) -> list[Request]:
+        return [self.send_header(server, header), *(self._comm.isend(x, server, tag) for x, tag in body)]
+
+    def _encode_push(
+        self,
+        template: RequestHeader,
+        x: Tensor,
+        versions: Sequence[int],
+        note: PushInfo,
+        factors: Sequence[SufficientFactors],
+    ) -> Iterator[tuple[RequestHeader, Body]]:
+        """Yield the request that pushes each shard of `x` [P], and then count the push.
+
+        Shards are encoded on demand, so the caller can send one while the next is encoded. The first shard's server
+        counts the progress, so only that shard carries `note` and the model buffers.
+        """
+        self._taken = max(self._taken, self._pushed_examples + note.examples)
+        self.encoder.price(note.worth)
+        factors = self.encoder.chosen(factors, self.shards, x.element_size())
+        for shard, (piece, version) in enumerate(zip(self.shards.pieces, versions, strict=True)):
+            cuts, payload = self.encoder.content(x, piece, factors)
+            self.pushed_bytes += payload.nbytes
+            header = replace(template, piece=shard, version=version, taken=self._taken, cuts=len(cuts))
+            body = [(torch.cat([cut.tensor() for cut in cuts]), Tag.CUTS)] if cuts else []
+            body.append((payload, Tag.PAYLOAD))
+            if shard == 0:
+                header = replace(header, examples=note.examples, loss=note.loss, waiting=note.waiting)
+                if self._buffers:
+                    body.append((packed(self._buffers), Tag.BUFFERS))
+            yield header, body
+        self._pushed_examples += note.examples
+        self.status = replace(self.status, examples=self.status.examples + note.examples)
+
+    def _receive_shard(
+        self, shard: int, server: int, header: Tensor, out: Tensor, compressed: CompressedShards
+    ) -> list[Request]:
+        """Start receiving the answer to a fetch into `header` and the shard's slice of `out` [P]."""
+        piece = self.shards.pieces[shard]
+        message = destination = out[piece.start : piece.stop]
+        if mirror := self._get_mirror(shard, server):
+            message = mirror.room(destination)
+            compressed[shard] = mirror, message, destination
+        self.fetched_bytes += message.nbytes
+        return [self._comm.irecv(header, server, Tag.ANSWER), self._comm.irecv(message, server, Tag.WEIGHTS)]
+
+    def _get_mirror(self, shard: int, server: int) -> Mirror | None:
+        """Return the decoder for a shard from `server`, or None without compression. A new server gets a new one."""
+        codec = self.encoder.codec
+        if codec and self._mirrors.get(shard, (None,))[0] != server:
+            self._mirrors[shard] = server, Mirror(codec)
+        return self._mirrors[shard][1] if codec else None
+
+    def _track_reply(
+        self, request: Request, headers: Sequence[Tensor], compressed: CompressedShards | None = None
+    ) -> PendingReply:
+        """Wrap a request that was just sent, so that its answer updates `status`."""
+        on_status = partial(self._merge_status, self._pushed_examples)
+        return PendingReply(request, headers, self._answer_type, on_status, compressed or {})
+
+    def _merge_status(self, pushed_before_request: int, reported: TaskStatus) -> None:
+        """Update `status` from an answer, adding the examples that this worker has pushed since it asked.
+
+        Answers may be read out of order, so no counter ever decreases.
+        """
+        known = self.status
+        examples = max(known.examples, reported.examples + self._pushed_examples - pushed_before_request)
+        deaths, epoch = max(known.deaths, reported.deaths), max(known.epoch, reported.epoch)
+        self.status = TaskStatus(examples, known.stop or reported.stop, deaths, epoch)
+
+
+class Client(BaseClient):
+    """A worker's connection to `ShardServer`s.
+
+    Every fetch brings the task's status. A push that follows another push without a fetch asks for the status
+    separately, so that a worker which seldom fetches still learns of the end and can report a signal.
+    """
+
+    _fetched_since_push = False
+
+    def start_fetch(self, out: Tensor, taken: int) -> PendingReply:
+        """Request every shard from its owner, into `out` [P]."""
+        self._taken, self._fetched_since_push = taken, True
+        pieces = self.shards.pieces
+        requests = [
+            self.send_header(piece.owner, RequestHeader(Kind.FETCH, shard, taken=taken, stop=self._stop_reason))
+            for shard, piece in enumerate(pieces)
         ]
-        headers, arriving = [self._answers.room() for _ in pieces], Arriving()
-        for number, (header, piece) in enumerate(zip(headers, pieces, strict=True)):
-            sent += self._receive(number, piece.owner, header, out, arriving)
-        return self._hearing(Every(sent), headers, arriving)
+        headers, compressed = [self._answer_type.room() for _ in pieces], CompressedShards()
+        for shard, (header, piece) in enumerate(zip(headers, pieces, strict=True)):
+            requests += self._receive_shard(shard, piece.owner, header, out, compressed)
+        return self._track_reply(Every(requests), headers, compressed)
 
     def start_push(
         self, x: Tensor, versions: Sequence[int], note: PushInfo, factors: Sequence[SufficientFactors] = ()
     ) -> Request:
-        """Push `x` [P]; the first server counts for all, so the note and the buffers go with the first shard."""
-        sent: list[Request] = []
-        self._begin(note)
-        self._encoder.price(note.worth)
-        factors = self._encoder.chosen(factors, self._shards, x.element_size())
-        for number, (piece, version) in enumerate(zip(self._shards.pieces, versions, strict=True)):
-            told = note if number == 0 else PushInfo()
-            cuts, payload = self._encoder.content(x, piece, factors)
-            what = RequestHeader(
-                Kind.PUSH, number, version, told.examples, told.loss, self._taken, waiting=told.waiting
-            )
-            sent.append(self.ask(piece.owner, replace(what, cuts=len(cuts))))
-            if cuts:
-                sent.append(self._comm.isend(torch.cat([cut.tensor() for cut in cuts]), piece.owner, Tag.CUTS))
-            self.pushed_bytes += payload.nbytes
-            sent.append(self._comm.isend(payload, piece.owner, Tag.PAYLOAD))
-            if number == 0 and self._buffers:
-                sent.append(self._comm.isend(packed(self._buffers), piece.owner, Tag.BUFFERS))
-        self._account(note)
-        asked, self._asked = self._asked, False
-        return Every(sent) if asked else self._news(sent)
+        """Send every shard of `x` [P] to its owner. The servers do not acknowledge pushes."""
+        requests: list[Request] = []
+        for header, body in self._encode_push(RequestHeader(Kind.PUSH), x, versions, note, factors):
+            requests += self._send_request(self.shards.pieces[header.piece].owner, header, body)
+        fetched, self._fetched_since_push = self._fetched_since_push, False
+        return Every(requests) if fetched else self._request_status(requests)
 
     def await_end(self, epoch: int) -> Request:
-        """Tell that this worker has finished its pass of `epoch`; done when a quorum has, or all are to stop."""
-        return self._news([], Kind.WAIT, epoch)
-
-    def ask(self, server: int, what: RequestHeader) -> Request:
-        """Get a request under way."""
-        return self._comm.isend(what.tensor(), server, Tag.REQUEST)
+        """Ask the first server to answer when `epoch` has ended."""
+        return self._request_status([], Kind.WAIT, epoch)
 
     def roster(self, workers: int) -> frozenset[int]:
-        """The workers, counted from 0, that are known to be dead."""
-        self.ask(0, RequestHeader(Kind.ROSTER, taken=self._taken)).wait()
+        """Ask the first server which workers have failed."""
+        self.send_header(0, RequestHeader(Kind.ROSTER, taken=self._taken)).wait()
         dead = torch.zeros(workers, dtype=torch.int64)
         self._comm.recv(dead, 0, Tag.DEAD)
         return frozenset(dead.nonzero().view(-1).tolist())
 
-    def farewell(self, labour: WorkerTotals, out: Tensor, left_out: int = 0) -> tuple[Final, list[float]]:
-        """Tell all servers that this worker has ended; when all have, get the final parameters into `out` [P].
+    def farewell(self, totals: WorkerTotals, out: Tensor, left_out: int = 0) -> tuple[Final, list[float]]:
+        """Report that this worker has finished, wait for the others, and receive the final parameters into `out` [P].
 
-        `left_out` are the examples of its passes that it has not used, for a quorum had ended the epochs.
-        Returns why the task has ended, and the errors of its epochs.
+        `left_out` counts the examples that it skipped because a quorum ended the epoch.
+        Returns the reason for stopping and the errors of the epochs.
         """
-        for server in range(self._shards.owners):
-            self.ask(server, RequestHeader(Kind.FAREWELL, examples=left_out, taken=self._taken)).wait()
-        self._comm.send(labour.tensor(), 0, Tag.PAYLOAD)
-        if self._encoder.codec:
-            offstage(self._comm).send(self._encoder.unsent, 0, Tag.UNSENT)
+        for server in range(self.shards.owners):
+            self.send_header(server, RequestHeader(Kind.FINISH, examples=left_out, taken=self._taken)).wait()
+        self._comm.send(totals.tensor(), 0, Tag.PAYLOAD)
+        if self.encoder.codec:
+            offstage(self._comm).send(self.encoder.unsent, 0, Tag.UNSENT)
         header = Final.room()
         self._comm.recv(header, 0, Tag.FINAL)
         final = Final.read(header)
         errors = torch.zeros(final.epochs, dtype=torch.float64)
         if final.epochs:
             self._comm.recv(errors, 0, Tag.FINAL)
-        for piece in self._shards.pieces:
+        for piece in self.shards.pieces:
             self._comm.recv(out[piece.start : piece.stop], piece.owner, Tag.WEIGHTS)
         return final, errors.tolist()
 
-    def _news(self, sent: list[Request], kind: Kind = Kind.NEWS, epoch: int = 0) -> Hearing:
-        header = self._answers.room()
-        sent.append(self.ask(0, RequestHeader(kind, version=epoch, taken=self._taken, stop=self._why)))
-        sent.append(self._comm.irecv(header, 0, Tag.NEWS))
-        return self._hearing(Every(sent), [header])
+    def _request_status(self, requests: list[Request], kind: Kind = Kind.STATUS, epoch: int = 0) -> PendingReply:
+        """Ask the first server for the task's status. The reply also waits for `requests`."""
+        answer = self._answer_type.room()
+        header = RequestHeader(kind, version=epoch, taken=self._taken, stop=self._stop_reason)
+        requests += [self.send_header(0, header), self._comm.irecv(answer, 0, Tag.STATUS)]
+        return self._track_reply(Every(requests), [answer])

@@ -15,8 +15,7 @@ from torch import Tensor
 from anabranch.comm.base import Communicator
 from anabranch.comm.compression import Codec, room
 from anabranch.objectives.factors import SufficientFactors
-from anabranch.strategies.parameter_server.messages import Tag
-from anabranch.strategies.parameter_server.outbox import Outbox
+from anabranch.strategies.parameter_server.messages import Outbox, Tag
 from anabranch.strategies.parameter_server.partition import Partition, Piece
 from anabranch.strategies.parameter_server.vectors import (
     GRADIENTS,

@@ -15,8 +15,8 @@ from anabranch.strategies.parameter_server.epochs import EpochTracker, handed_ba
 from anabranch.strategies.parameter_server.hosting import find_neighbours
 from anabranch.strategies.parameter_server.plan import Plan
 from anabranch.strategies.parameter_server.replicated.holders import AllCopiesLost
-from anabranch.strategies.parameter_server.replicated.messages import Parcel
-from anabranch.strategies.parameter_server.replicated.shard import Snapshot
+from anabranch.strategies.parameter_server.replicated.messages import Payload
+from anabranch.strategies.parameter_server.replicated.replication import Snapshot
 from anabranch.strategies.task import Task
 
 SNAPSHOT = "copies."
@@ -72,7 +72,7 @@ def rendezvous(task: Task, alive: Communicator, name: int, plan: Plan) -> Member
     account, snapshot = json.loads(share_text(alive, mine)), Snapshot(len(w), task.kept(SNAPSHOT))
     if account["task"]["steps"]:
         share_tensors(alive, [w])
-        snapshot = Snapshot(len(w), Parcel.of({}, snapshot.tensors, w.device).share(alive).tensors())
+        snapshot = Snapshot(len(w), Payload.pack({}, snapshot.tensors, w.device).broadcast(alive).tensors())
     neighbours = find_neighbours(alive, serving, plan.workers_per_replica, task.shard.size)
     unsent = handed_back(task, alive, numbers) if plan.compresses else None
     return Membership(alive, numbers, names, account, snapshot, neighbours, unsent)

@@ -1,8 +1,8 @@
-"""What workers and servers say to each other where parameters are served.
+"""The messages between workers and parameter servers.
 
-Every request is one header; a push is followed by its weights, that of the first shard by the model's buffers, too, if
-there are any. A server answers a fetch, and a farewell when all workers have ended, with a header and weights; and who
-wants news, with a header alone.
+Every request starts with a `RequestHeader`. A push continues with its data and, for the first shard, with the model's
+buffers if there are any. A server answers FETCH with a header and weights, and STATUS with a header alone. It answers
+FINISH with a header and weights once all workers have finished.
 """
 
 from collections.abc import Sequence
@@ -13,12 +13,14 @@ from typing import Self
 import torch
 from torch import Tensor
 
+from anabranch.comm.base import Communicator, Request
+from anabranch.errors import PeerLost
 from anabranch.strategies.parameter_server.transport import Numbers, TaskStatus
 
 
 @unique
 class Tag(IntEnum):
-    """What is on its way: two receives that are open together differ in it."""
+    """Message tags. Receives that can be pending at the same time have different tags."""
 
     REQUEST = 100
     PAYLOAD = 101
@@ -26,44 +28,44 @@ class Tag(IntEnum):
     WEIGHTS = 103
     FINAL = 104
     BUFFERS = 105
-    NEWS = 106
+    STATUS = 106
     DEAD = 107
     CUTS = 108
     DONE = 109
     COPY = 110
-    ACCOUNT = 111
+    LEADER_STATE = 111
     GATHERED = 112
     UNSENT = 113
 
 
 class Kind(IntEnum):
-    """Of a request."""
+    """The kinds of request."""
 
     FETCH = 0
     PUSH = 1
-    ROSTER = 2
-    FAREWELL = 3
-    REST = 4  # from the first server to the others: bring all shards together; `version` is the epoch
-    NEWS = 5  # the header of an answer, without weights
-    WAIT = 6  # the same, when the epoch has ended that `version` says: this worker has finished its pass
-    SAVE = 7  # as REST, and write a checkpoint
-    CLOSE = 8  # from the first server to the others: all workers have ended
+    ROSTER = 2  # which workers have failed?
+    FINISH = 3  # this worker has finished the task
+    GATHER = 4  # from the first server to the others: gather all shards; `version` is the next epoch
+    STATUS = 5  # an answer header without weights
+    WAIT = 6  # this worker has finished its pass: answer like STATUS when the epoch `version` has ended
+    SAVE = 7  # like GATHER, and write a checkpoint
+    CLOSE = 8  # from the first server to the others: all workers have finished
 
 
 @dataclass(frozen=True)
 class RequestHeader(Numbers):
-    """A request.
+    """The first message of a request.
 
     Attributes:
-        kind: of it.
-        piece: the shard's number.
-        version: of the shard that a push was computed from.
-        examples: in a push; in a farewell those that the worker has left out.
-        loss: summed over them.
-        taken: examples that the worker has begun since the task began.
-        stop: 128 and the number of a signal that the worker had, or 0.
-        waiting: seconds in which it has stood still since its last push.
-        cuts: of the factors in a push (`vectors.py`), which come before its weights; 0: it is a plain gradient.
+        kind: a `Kind`.
+        piece: the index of the shard.
+        version: the shard version from which a push was computed.
+        examples: the examples in a push. In FINISH, the examples that the worker has skipped.
+        loss: the loss, summed over the examples of a push.
+        taken: the examples that the worker has started since the start of the task.
+        stop: 128 plus the number of a signal that the worker has received, or 0.
+        waiting: the seconds for which the worker was blocked since its last push.
+        cuts: the number of factor slices in a push (`vectors.py`), whose layout precedes the data. 0 for a gradient.
     """
 
     kind: int
@@ -79,13 +81,13 @@ class RequestHeader(Numbers):
 
 @dataclass(frozen=True)
 class Answer(Numbers):
-    """To a fetch, or to who wants to have news.
+    """The header of a server's answer.
 
     Attributes:
-        version: of the shard; of nothing where none was asked for.
-        examples: used by all workers since the task began.
-        stop: whether to, and why.
-        deaths: of workers.
+        version: the version of the fetched shard. Meaningless in other answers.
+        examples: the examples that all workers have used since the start of the task.
+        stop: the reason to stop, or 0.
+        deaths: the number of failed workers.
     """
 
     version: int
@@ -94,52 +96,83 @@ class Answer(Numbers):
     deaths: int
 
     @classmethod
-    def telling(cls, status: TaskStatus, version: int) -> Self:
-        """How the task stands."""
+    def from_status(cls, status: TaskStatus, version: int) -> Self:
+        """Build the header that reports `status`."""
         return cls(version, status.examples, status.stop, status.deaths)
 
     @property
     def status(self) -> TaskStatus:
-        """What it tells of the task."""
+        """The task's status in this header."""
         return TaskStatus(self.examples, self.stop, self.deaths)
 
 
 @dataclass(frozen=True)
 class EpochAnswer(Answer):
-    """Where a quorum ends epochs, of which the examples do not tell.
+    """An answer header with the epoch, which does not follow from the examples if a quorum ends epochs.
 
     Attributes:
-        epoch: how many have ended.
+        epoch: the number of completed epochs.
     """
 
     epoch: int
 
     @classmethod
-    def telling(cls, status: TaskStatus, version: int) -> Self:
-        """How the task stands."""
+    def from_status(cls, status: TaskStatus, version: int) -> Self:
+        """Build the header that reports `status`."""
         return cls(version, status.examples, status.stop, status.deaths, status.epoch)
 
     @property
     def status(self) -> TaskStatus:
-        """What it tells of the task."""
+        """The task's status in this header."""
         return TaskStatus(self.examples, self.stop, self.deaths, self.epoch)
 
 
 @dataclass(frozen=True)
 class Final(Numbers):
-    """To a farewell: why the task has ended, and how many errors of epochs follow."""
+    """The answer to FINISH: the reason for stopping, and the number of epochs whose errors follow."""
 
     stop: int
     epochs: int
 
 
+class Outbox:
+    """One rank's sends in flight. It never blocks, and records failed receivers instead of raising.
+
+    Attributes:
+        lost: the ranks that are known to have failed.
+    """
+
+    def __init__(self, comm: Communicator) -> None:
+        self.lost = frozenset[int]()
+        self._comm = comm
+        self._pending: list[Request] = []
+
+    def send(self, x: Tensor, to: int, tag: int) -> None:
+        """Start sending `x`, which must not be modified afterwards."""
+        try:
+            self._pending.append(self._comm.isend(x, to, tag))
+        except PeerLost as error:
+            self.lost |= error.ranks
+
+    def prune(self) -> None:
+        """Drop the sends that have completed or failed."""
+        pending = []
+        for request in self._pending:
+            try:
+                if not request.done():
+                    pending.append(request)
+            except PeerLost as error:
+                self.lost |= error.ranks
+        self._pending = pending
+
+
 def packed(buffers: Sequence[Tensor]) -> Tensor:
-    """A copy of them all [bytes], which stays as it is while the worker goes on."""
+    """Copy `buffers` into one byte tensor, which stays unchanged while the worker continues."""
     return torch.cat([buffer.reshape(-1).view(torch.uint8) for buffer in buffers])
 
 
 def unpack(memory: Tensor, buffers: Sequence[Tensor]) -> None:
-    """Write into `buffers` what `packed` gave."""
+    """Copy the result of `packed` back into `buffers`."""
     parts = memory.split_with_sizes([buffer.nbytes for buffer in buffers])
     for buffer, part in zip(buffers, parts, strict=True):
-        buffer.copy_(part.clone().view(buffer.dtype).view(buffer.shape))  # where a part begins, an int64 need not
+        buffer.copy_(part.clone().view(buffer.dtype).view(buffer.shape))  # the clone is aligned for the dtype

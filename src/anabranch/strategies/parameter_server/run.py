@@ -3,9 +3,9 @@
 from collections.abc import Iterator
 
 from anabranch.comm.base import Communicator
-from anabranch.strategies.parameter_server.copied import copied
 from anabranch.strategies.parameter_server.plan import Plan, Work
-from anabranch.strategies.parameter_server.served import served
+from anabranch.strategies.parameter_server.replicated.run import run_replicated
+from anabranch.strategies.parameter_server.served import run_served
 from anabranch.strategies.parameter_server.windowed import windowed
 from anabranch.strategies.task import Task
 from anabranch.types import Step
@@ -20,5 +20,5 @@ def asynchronous(task: Task, comm: Communicator, plan: Plan, work: Work) -> Iter
     """
     task.at_own_pace()
     if plan.hosting.copies > 1:
-        return copied(task, comm, plan, work)
-    return (served if plan.hosting.servers else windowed)(task, comm, plan, work)
+        return run_replicated(task, comm, plan, work)
+    return (run_served if plan.hosting.servers else windowed)(task, comm, plan, work)

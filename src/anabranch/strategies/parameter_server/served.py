@@ -1,18 +1,21 @@
-"""An asynchronous task whose parameters are served: the first ranks are servers, the others work.
+"""An asynchronous task on dedicated parameter servers: the first ranks serve, and the others train.
 
-Workers speak with servers alone, and servers go on without those that die; so a worker's death disturbs nobody.
+Workers talk only to servers, and servers continue without failed workers, so a failed worker disturbs no other.
+`run_served` runs a task whose shards exist once. `replicated.run` reuses `run_worker` and `ServerRole`.
 """
 
+from abc import ABC, abstractmethod
 from collections import Counter
-from collections.abc import Callable, Iterator
-from typing import TypeVar, cast
+from collections.abc import Callable, Generator, Iterable, Iterator
+from functools import partial
+from typing import Any, TypeVar, cast
 
 import torch
 from torch import Tensor
 
 from anabranch.comm.base import Communicator, Feature, Json
 from anabranch.errors import PeerLost
-from anabranch.strategies.parameter_server.client import Client
+from anabranch.strategies.parameter_server.client import BaseClient, Client
 from anabranch.strategies.parameter_server.encoder import Encoder
 from anabranch.strategies.parameter_server.epochs import (
     EpochTracker,
@@ -28,22 +31,26 @@ from anabranch.strategies.parameter_server.messages import Answer, EpochAnswer, 
 from anabranch.strategies.parameter_server.partition import Partition, partition
 from anabranch.strategies.parameter_server.plan import Plan, Work
 from anabranch.strategies.parameter_server.quorum import quorum_of
-from anabranch.strategies.parameter_server.shard_server import ShardServer
+from anabranch.strategies.parameter_server.replica import Replica
+from anabranch.strategies.parameter_server.shard_server import RequestHandler, ShardServer
+from anabranch.strategies.parameter_server.shared_replica import SharedReplica
 from anabranch.strategies.parameter_server.store import ShardStore
 from anabranch.strategies.parameter_server.tracker import TaskTracker, Worker
-from anabranch.strategies.parameter_server.transport import SIGNALLED
-from anabranch.strategies.parameter_server.worker import worked
+from anabranch.strategies.parameter_server.transport import SIGNALLED, Traffic
 from anabranch.strategies.task import Task
 from anabranch.types import Step
 
 C = TypeVar("C", bound=Communicator)
 
+Histogram = list[tuple[int, int]]
+"""Pairs of a staleness and the number of pushes that had it."""
+
 
 def survivors(comm: C, servers: int, *, copied: bool = False) -> C:
-    """Those of `comm` that live, in their order; all, where this world ends with the first death. Collective.
+    """Return a communicator of the live ranks, in order, or `comm` if it cannot survive failures. Collective.
 
-    Raises:
-        PeerLost: one of the first `servers` ranks is dead, or, where shards are `copied`, all of these; or all others.
+    The first `servers` ranks are servers. `PeerLost` is raised if all workers have failed, or any server has. With
+    replicated shards (`copied`), one live server is enough.
     """
     if Feature.FAILURES not in comm.provides:
         return comm
@@ -55,40 +62,24 @@ def survivors(comm: C, servers: int, *, copied: bool = False) -> C:
     return alive
 
 
-def served(task: Task, comm: Communicator, plan: Plan, work: Work) -> Iterator[Step]:
-    """Run `task`: see `run.py`."""
-    servers = plan.hosting.servers
+def run_served(task: Task, comm: Communicator, plan: Plan, work: Work) -> Iterator[Step]:
+    """Run this rank's part of `task`, as a server or a worker, with one copy of each shard."""
+    servers, objective = plan.hosting.servers, task.objective
     comm = survivors(comm, servers)
     numbers = torch.zeros(comm.size, dtype=torch.int64)
     comm.allgather(torch.tensor([task.shard.rank]), numbers)
-    colleagues = comm.split(0 if comm.rank < servers else None) if servers > 1 else comm.alone()
+    server_group = comm.split(0 if comm.rank < servers else None) if servers > 1 else comm.alone()
     neighbours = find_neighbours(comm, servers, plan.workers_per_replica, task.shard.size)
-    w = task.objective.weights
-    shards = partition(len(w), servers, plan.hosting.placing, w.element_size())
+    shards = partition(len(objective.weights), servers, plan.hosting.placing, objective.weights.element_size())
     unsent = handed_back(task, comm, numbers.tolist()) if plan.compresses else None
+    answer_type = Answer if plan.quorum is None else EpochAnswer
     if comm.rank < servers:
-        assert colleagues is not None
+        assert server_group is not None
         workers = {rank: Worker(int(numbers[rank])) for rank in range(servers, comm.size)}
-        yield from _ServerPart(task, comm, colleagues, plan, shards, workers).serve()
-    else:
-        yield from _work(task, comm, plan, shards, work, neighbours, unsent)
-
-
-def _work(
-    task: Task,
-    comm: Communicator,
-    plan: Plan,
-    shards: Partition,
-    work: Work,
-    neighbours: Communicator | None,
-    unsent: Tensor | None,
-) -> Iterator[Step]:
-    objective, servers = task.objective, plan.hosting.servers
-    encoder = Encoder(plan.codec(objective.weights), objective.applied, plan.push, unsent)
-    client = Client(comm, shards, objective.buffers(), encoder, _answers(plan))
-    count = len(shards.pieces)
-    replica = yield from worked(task, comm, plan, work, client, servers=servers, shards=count, neighbours=neighbours)
-    encoder.price(1)  # as checkpoints have it
+        yield from _ShardServerRole(task, comm, server_group, plan, shards, workers, answer_type).run()
+        return
+    client = Client(comm, shards, objective.buffers(), build_encoder(task, plan, unsent), answer_type)
+    replica = yield from run_worker(task, comm, plan, work, client, neighbours)
     final, errors = client.farewell(replica.labour, replica.weights, replica.left_out)
     replica.close()
     task.errors[:] = errors
@@ -96,119 +87,173 @@ def _work(
         raise task.interrupted(final.stop - SIGNALLED)
 
 
-def _answers(plan: Plan) -> type[Answer]:
-    """How servers answer: with a quorum they tell the epoch."""
-    return Answer if plan.quorum is None else EpochAnswer
+def build_encoder(task: Task, plan: Plan, unsent: Tensor | None) -> Encoder:
+    """Build a worker's encoder. `unsent` [P] is its initial compression residual, or None without compression."""
+    return Encoder(plan.codec(task.objective.weights), task.objective.applied, plan.push, unsent)
 
 
-class _ServerPart:
-    """One server's part of a task."""
+def run_worker(
+    task: Task, comm: Communicator, plan: Plan, work: Work, client: BaseClient, neighbours: Communicator | None
+) -> Generator[Step, None, Replica]:
+    """Run a worker's `work` until its last push has arrived, and return its replica.
+
+    `comm` contains all ranks, servers first. `neighbours` contains the workers that share this replica, if any do.
+    """
+    servers, initial_workers = client.shards.owners, task.shard.size
+
+    def adopt_examples() -> None:
+        task.shard = task.shard.adopting(client.roster(initial_workers))
+
+    build_replica = Replica if neighbours is None else partial(SharedReplica, neighbours)
+    replica = build_replica(
+        task,
+        client,
+        comm,
+        range(servers, comm.size),
+        len(client.shards.pieces),
+        overlap=plan.overlaps(comm.size - servers),
+        adopt=adopt_examples if plan.hosting.reassign else None,
+        push=plan.push,
+        clip_norm=plan.clip_norm,
+        await_end=None if plan.quorum is None else client.await_end,
+    )
+    yield from work(task, replica)
+    replica.end()
+    client.encoder.price(1)  # checkpoints store the residual as a step of the weights
+    return replica
+
+
+def summarize_traffic(tracker: EpochTracker, server: RequestHandler[Any], histograms: Iterable[Histogram]) -> Traffic:
+    """Combine the first server's counts with the staleness histograms of all servers."""
+    traffic = tracker.traffic(server.worker_totals.values(), sum(server.left_out.values()))
+    for histogram in histograms:
+        traffic.staleness.update(Counter(dict(histogram)))
+    return traffic
+
+
+class ServerRole(ABC):
+    """One server's part of a task: it connects the request loop, which a subclass builds, to the task's epochs."""
+
+    _server: RequestHandler[Any]
+
+    def __init__(
+        self, task: Task, comm: Communicator, plan: Plan, shards: Partition, workers: Iterable[Worker]
+    ) -> None:
+        self._task, self._shards = task, shards
+        self._workers, self._paces = list(workers), Paces(comm.clock)
+        task.optimizer(plan.rule, torch.zeros(0))  # only for the task to report the learning rate
+        self._failed_earlier = frozenset(range(task.shard.size)) - {worker.number for worker in self._workers}
+        self._quorum = quorum_of(plan.quorum, self._workers, task.shard, reassign=plan.hosting.reassign)
+
+    def run(self) -> Iterator[Step]:
+        """Serve until all workers have finished, and then give every rank the final weights."""
+        for examples, loss in self._server.serve():
+            yield self._task.tally(loss / examples, examples)
+        self._finish()
+
+    def _build_tracker(self) -> EpochTracker:
+        return EpochTracker(self._task, self._end_epochs, self._failed_earlier, self._quorum)
+
+    def _conclude_epochs(self, conclude: Callable[[], None], staleness: float | None) -> None:
+        """Report the workers' throughput and start the next epoch. The task must have the current weights."""
+        totals = {worker.number: Totals(worker.applied, worker.waiting) for worker in self._workers}
+        self._task.tell(self._paces.since(totals), staleness)
+        conclude()
+        self._task.advance(self._task.epoch)
+
+    @abstractmethod
+    def _end_epochs(self, conclude: Callable[[], None], epochs: int, save: bool) -> None:
+        """On the first server: gather the weights, call `_conclude_epochs`, and write a checkpoint if `save`."""
+
+    @abstractmethod
+    def _finish(self) -> None:
+        """Save the result and share it with all ranks."""
+
+
+class _ShardServerRole(ServerRole):
+    """The role of a `ShardServer`. All servers in `server_group` gather the weights and write checkpoints together."""
+
+    _server: ShardServer
 
     def __init__(
         self,
         task: Task,
         comm: Communicator,
-        colleagues: Communicator,
+        server_group: Communicator,
         plan: Plan,
         shards: Partition,
         workers: dict[int, Worker],
+        answer_type: type[Answer],
     ) -> None:
-        self._task, self._comm, self._colleagues, self._shards = task, comm, colleagues, shards
-        self._initial_workers, self._workers, self._paces = task.shard.size, list(workers.values()), Paces(comm.clock)
-        task.optimizer(plan.rule, torch.zeros(0))  # tells the learning rate
+        super().__init__(task, comm, plan, shards, workers.values())
+        self._server_group, objective = server_group, task.objective
         self._store = ShardStore(
             shards.of(comm.rank),
-            task.objective.weights,
+            objective.weights,
             plan.update,
-            lambda d, part: task.optimizer(d.owner_rule, part),
+            lambda update, weights: task.optimizer(update.owner_rule, weights),
         )
-        task.keep("shelf", self._store.memory)  # as checkpoints call it
+        task.keep("shelf", self._store.memory)  # the key in checkpoints
         task.advance(task.epoch)
-        gone = frozenset(range(self._initial_workers)) - {worker.number for worker in workers.values()}
-        quorum = quorum_of(plan.quorum, self._workers, task.shard, reassign=plan.hosting.reassign)
-        self._tracker = EpochTracker(task, self._rest, gone, quorum) if comm.rank == 0 else None
+        self._tracker = self._build_tracker() if comm.rank == 0 else None
         self._server = ShardServer(
             comm,
             shards,
             self._store,
             workers,
-            self._initial_workers,
+            task.shard.size,
             self._tracker or TaskTracker(),
-            task.objective.applied,
-            self._join,
-            task.objective.buffers(),
-            plan.codec(task.objective.weights),
-            _answers(plan),
+            objective.applied,
+            self._follow_epoch_end,
+            objective.buffers(),
+            plan.codec(objective.weights),
+            answer_type,
         )
 
-    def serve(self) -> Iterator[Step]:
-        """Serve until all workers have ended; then give everybody the weights."""
-        for examples, loss in self._server.serve():
-            yield self._task.tally(loss / examples, examples)
-        if self._tracker:
-            self._server.call(Kind.CLOSE, self._task.epoch)
-        self._bring()
-        self._task.check_finite()
-        self._report()
-        keep_unsent(self._task, [unsent for _, unsent in sorted(self._server.unsent.items())])
-        self._task.save(self._colleagues)
-        signal_number = self._close()
-        if signal_number:
-            raise self._task.interrupted(signal_number)
-
-    def _rest(self, conclude: Callable[[], None], epochs: int, save: bool) -> None:
-        """As the first server: bring the weights together, conclude the epochs that end, and save if it is time."""
-        self._server.call(Kind.SAVE if save else Kind.REST, self._task.epoch + epochs)
-        self._bring()
-        self._tell()
-        conclude()
-        self._task.advance(self._task.epoch)
+    def _end_epochs(self, conclude: Callable[[], None], epochs: int, save: bool) -> None:
+        self._server.notify_servers(Kind.SAVE if save else Kind.GATHER, self._task.epoch + epochs)
+        self._gather_weights()
+        histogram = self._store.staleness  # of this server's shards only
+        total_staleness = sum(age * pushes for age, pushes in histogram.items())
+        self._conclude_epochs(conclude, self._paces.staleness(total_staleness, histogram.total()))
         if save:
-            self._task.save(self._colleagues)
+            self._task.save(self._server_group)
 
-    def _tell(self) -> None:
-        """What each worker did; and how stale the pushes to this server's shards were."""
-        totals = {worker.number: Totals(worker.applied, worker.waiting) for worker in self._workers}
-        ages = sum(age * times for age, times in self._store.staleness.items())
-        self._task.tell(self._paces.since(totals), self._paces.staleness(ages, self._store.staleness.total()))
+    def _follow_epoch_end(self, header: RequestHeader) -> None:
+        """Take part in the first server's `_end_epochs`."""
+        self._gather_weights()
+        self._task.advance(header.version)
+        if header.kind == Kind.SAVE:
+            self._task.save(self._server_group)
 
-    def _join(self, ask: RequestHeader) -> None:
-        """As another server: the same."""
-        self._bring()
-        self._task.advance(ask.version)
-        if ask.kind == Kind.SAVE:
-            self._task.save(self._colleagues)
-
-    def _bring(self) -> None:
-        """All shards to the task's weights, on every server."""
-        w = self._task.objective.weights
+    def _gather_weights(self) -> None:
+        """Copy all shards into the task's weights, on every server. Collective."""
+        weights = self._task.objective.weights
         for owner in range(self._shards.owners):
-            mine = owner == self._colleagues.rank
-            memory = self._store.memory if mine else w.new_empty(self._shards.held(owner))
-            self._colleagues.broadcast(memory, root=owner)
-            _spread(memory, w, self._shards, owner)
+            is_owner = owner == self._server_group.rank
+            memory = self._store.memory if is_owner else weights.new_empty(self._shards.held(owner))
+            self._server_group.broadcast(memory, root=owner)
+            for piece in self._shards.of(owner):
+                weights[piece.start : piece.stop] = memory[piece.offset : piece.offset + piece.length]
 
-    def _report(self) -> None:
-        ages: Json = [[age, times] for age, times in sorted(self._store.staleness.items())]
-        histograms = cast(list[list[tuple[int, int]]] | None, self._colleagues.gather(ages))
+    def _finish(self) -> None:
+        task, group = self._task, self._server_group
+        if self._tracker:
+            self._server.notify_servers(Kind.CLOSE, task.epoch)
+        self._gather_weights()
+        task.check_finite()
+        self._report_traffic()
+        keep_unsent(task, [unsent for _, unsent in sorted(self._server.unsent.items())])
+        task.save(group)
+        stop = share_ending(task, group, self._tracker.stop if self._tracker else 0)
+        self._server.dismiss(Final(stop, len(task.errors)), task.errors)
+        if self._tracker and not self._server.worker_totals:
+            raise without_workers(task, range(group.size, group.size + task.shard.size))
+        if stop > SIGNALLED:
+            raise task.interrupted(stop - SIGNALLED)
+
+    def _report_traffic(self) -> None:
+        histogram: Json = [[age, pushes] for age, pushes in sorted(self._store.staleness.items())]
+        histograms = cast(list[Histogram] | None, self._server_group.gather(histogram))
         if self._tracker and histograms is not None:
-            traffic = self._tracker.traffic(self._server.labours, self._server.left_out)
-            for histogram in histograms:
-                traffic.staleness.update(Counter(dict(histogram)))
-            self._task.report(traffic.as_json(self._initial_workers))
-
-    def _close(self) -> int:
-        """Let everybody know how the task has ended; the number of the signal that did it, or 0."""
-        stop = share_ending(self._task, self._colleagues, self._tracker.stop if self._tracker else 0)
-        errors = self._task.errors
-        self._server.dismiss(Final(stop, len(errors)), errors)
-        if self._tracker and not self._server.labours:
-            raise without_workers(
-                self._task, range(self._colleagues.size, self._colleagues.size + self._initial_workers)
-            )
-        return max(stop - SIGNALLED, 0)
-
-
-def _spread(memory: Tensor, w: Tensor, shards: Partition, owner: int) -> None:
-    for piece in shards.of(owner):
-        w[piece.start : piece.stop] = memory[piece.offset : piece.offset + piece.length]
+            self._task.report(summarize_traffic(self._tracker, self._server, histograms).as_json(self._task.shard.size))

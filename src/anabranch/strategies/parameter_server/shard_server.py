@@ -1,6 +1,12 @@
-"""The server's side of served parameters: the loop in which a rank serves its shards to whoever comes, in turn."""
+"""The server's side of the parameter-server protocol.
 
-from collections.abc import Callable, Iterator, Sequence
+`RequestHandler` receives the workers' requests and answers them in order of arrival. `ShardServer` completes it for
+shards that exist once, and `replicated.server.ReplicatedServer` for shards that have copies on other servers.
+"""
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Collection, Iterator, Sequence
+from typing import Generic, TypeVar
 
 import torch
 from torch import Tensor
@@ -11,32 +17,177 @@ from anabranch.comm.compression import Codec
 from anabranch.errors import PeerLost
 from anabranch.strategies.parameter_server.encoder import Mirror, Pushed
 from anabranch.strategies.parameter_server.messages import Answer, Final, Kind, RequestHeader, Tag, unpack
-from anabranch.strategies.parameter_server.partition import Partition, Piece
+from anabranch.strategies.parameter_server.partition import Partition
 from anabranch.strategies.parameter_server.store import ShardStore
 from anabranch.strategies.parameter_server.tracker import TaskTracker, Waiting, Worker
 from anabranch.strategies.parameter_server.transport import WorkerTotals
 
+HeaderT = TypeVar("HeaderT", bound=RequestHeader)
 
-class ShardServer:
-    """Serves the shards of this rank until every worker has said farewell or died.
+PushReports = Iterator[tuple[int, float]]
+"""The number of examples and the summed loss of each applied push that contains examples."""
+
+
+class RequestHandler(ABC, Generic[HeaderT]):
+    """The request loop of one server. A subclass stores the shards, talks to the other servers and handles failures.
 
     Args:
-        comm: ranks 0, 1, … are the servers, the others workers.
-        shards: how the parameters are cut, over all servers.
-        store: the shards of this rank.
-        workers: those that are alive, by their rank.
-        initial_workers: how many workers there were at first.
-        tracker: of the task.
-        charge: told how many weights were updated, for worlds in which that takes virtual time.
-        meet: what the other servers do with the first one's REST and SAVE.
-        buffers: of the model on this rank: at the first server they become those of the first worker that lives.
-        codec: of what is pushed and fetched, if it is compressed.
-        answers: as the workers know them.
+        comm: ranks 0, 1, … are the servers, the others are workers.
+        shards: the partition of the parameters over all servers.
+        workers: the workers that are alive at the start of the task, by rank.
+        initial_workers: the number of workers at the start of the run.
+        tracker: counts the task's progress.
+        charge: called with the number of updated weights, so that a simulation can advance its clock.
+        buffers: this rank's model buffers. The first server copies them from the first live worker.
+        codec: compresses pushes and fetches, or None.
+        header_type: the layout of request headers.
+        device: where the shards are.
 
     Attributes:
-        labours: of the workers that have ended, at the first server.
-        left_out: examples of their passes that they have not used.
-        unsent: by their ranks what their compressed pushes have left out, [P], likewise.
+        worker_totals: the statistics of each worker that has finished, by rank. Complete only on the first server.
+        left_out: the examples that each finished worker skipped because a quorum ended the epoch, by rank.
+    """
+
+    def __init__(
+        self,
+        comm: Communicator,
+        shards: Partition,
+        workers: dict[int, Worker],
+        initial_workers: int,
+        tracker: TaskTracker,
+        charge: Callable[[int], None],
+        buffers: Sequence[Tensor],
+        codec: Codec | None,
+        header_type: type[HeaderT],
+        device: torch.device,
+    ) -> None:
+        self.worker_totals, self.left_out = dict[int, WorkerTotals](), dict[int, int]()
+        self._comm, self._shards, self._tracker = comm, shards, tracker
+        self._charge, self._buffers, self._codec = charge, buffers, codec
+        self._header_type, self._device = header_type, device
+        self._workers, self._working, self._initial_workers = workers, set(workers), initial_workers
+        self._waiting = Waiting(workers, tracker, comm.clock)
+        self._mirrors: dict[tuple[int, int], Mirror] = {}  # by worker rank and shard
+        self._packed_buffers = torch.empty(sum(buffer.nbytes for buffer in buffers), dtype=torch.uint8, device=device)
+
+    def serve(self) -> PushReports:
+        """Answer requests until every worker has finished or failed. Yield each push before the tracker counts it."""
+        header = self._header_type.room()
+        while self._prepare_receive():
+            try:
+                source = self._comm.recv(header, None, Tag.REQUEST)
+                yield from self._route_message(source, self._header_type.read(header))
+            except PeerLost as error:
+                self._handle_failure(error)
+
+    def _handle_request(self, source: int, header: HeaderT) -> PushReports:
+        """Answer one request of the worker `source`."""
+        if header.stop:
+            self._tracker.stopped(header.stop)
+        worker = self._workers[source]
+        worker.taken = max(worker.taken, header.taken)
+        match header.kind:
+            case Kind.FETCH:
+                self._handle_fetch(source, header.piece)
+            case Kind.PUSH:
+                yield from self._handle_push(source, header)
+            case Kind.STATUS:
+                self._send_status(source, Tag.STATUS)
+            case Kind.WAIT:
+                self._waiting.join(source, header.version)
+            case Kind.ROSTER:
+                alive = {self._workers[rank].number for rank in self._get_live_workers()}
+                dead = [number not in alive for number in range(self._initial_workers)]
+                self._send_roster(source, torch.tensor(dead, dtype=torch.int64))
+            case Kind.FINISH:
+                self._handle_finish(source, header)
+
+    def _handle_fetch(self, source: int, shard: int) -> None:
+        weights, version = self._read_shard(shard)
+        self._send_status(source, Tag.ANSWER, version)
+        message = weights
+        if self._codec:
+            message = self._mirrors.setdefault((source, shard), Mirror(self._codec)).encode(weights)
+            self._charge(round(self._codec.effort * len(weights)))
+        self._send(message, source, Tag.WEIGHTS)
+
+    def _send_status(self, to: int, tag: int, version: int = 0) -> None:
+        self._send(self._build_answer(version).tensor(), to, tag)
+
+    def _receive_buffers(self, source: int, header: HeaderT) -> None:
+        """Receive the model buffers that follow a push to the first shard."""
+        if header.piece == 0 and self._buffers:
+            self._comm.recv(self._packed_buffers, source, Tag.BUFFERS)
+
+    def _record_push(self, source: int, header: HeaderT) -> PushReports:
+        """Count a push that has been applied, and adopt its buffers if it comes from the first live worker."""
+        if header.piece == 0 and self._buffers and source == min(self._get_live_workers()):
+            unpack(self._packed_buffers, self._buffers)
+        worker = self._workers[source]
+        worker.applied += header.examples
+        worker.waiting += header.waiting
+        if header.examples:
+            yield header.examples, header.loss
+            self._tracker.applied(header.examples, header.loss)
+
+    def _receive_totals(self, source: int) -> WorkerTotals:
+        totals = WorkerTotals.room()
+        self._comm.recv(totals, source, Tag.PAYLOAD)
+        return WorkerTotals.read(totals)
+
+    def _send_roster(self, to: int, dead: Tensor) -> None:
+        self._send(dead, to, Tag.DEAD)
+
+    @abstractmethod
+    def _prepare_receive(self) -> bool:
+        """Do the work that needs no further message. Return whether to wait for another message."""
+
+    @abstractmethod
+    def _route_message(self, source: int, header: HeaderT) -> PushReports:
+        """Handle a message from another server, or pass a live worker's request to `_handle_request`."""
+
+    @abstractmethod
+    def _handle_push(self, source: int, header: HeaderT) -> PushReports:
+        """Receive the contents of a push, apply it, and count it with `_record_push`."""
+
+    @abstractmethod
+    def _handle_finish(self, source: int, header: HeaderT) -> None:
+        """Record that the worker `source` has finished the task."""
+
+    @abstractmethod
+    def _handle_failure(self, error: PeerLost) -> None:
+        """Continue without the failed ranks, or raise if that is impossible."""
+
+    @abstractmethod
+    def _get_live_workers(self) -> Collection[int]:
+        """Return the ranks of the workers that have not failed, including those that have finished."""
+
+    @abstractmethod
+    def _read_shard(self, shard: int) -> tuple[Tensor, int]:
+        """Return a copy of a shard's weights [n], and its version."""
+
+    @abstractmethod
+    def _build_answer(self, version: int) -> Answer:
+        """Return the header that reports the task's status and a shard's `version`."""
+
+    @abstractmethod
+    def _send(self, x: Tensor, to: int, tag: int) -> None:
+        """Start sending `x`, without waiting for the receiver."""
+
+
+class ShardServer(RequestHandler[RequestHeader]):
+    """A server whose shards have no copies. It survives failed workers, but not a failed server.
+
+    The other servers keep serving until the first one sends CLOSE, so that no rank waits for a server that has left.
+    See `RequestHandler` for the arguments that are not listed here.
+
+    Args:
+        store: this rank's shards.
+        on_gather: called on the other servers when the first one sends GATHER or SAVE.
+        answer_type: the layout of answer headers, which must match the clients'.
+
+    Attributes:
+        unsent: each finished worker's compression residual [P], by rank. Only on the first server.
     """
 
     def __init__(
@@ -48,50 +199,26 @@ class ShardServer:
         initial_workers: int,
         tracker: TaskTracker,
         charge: Callable[[int], None],
-        meet: Callable[[RequestHeader], None],
+        on_gather: Callable[[RequestHeader], None],
         buffers: Sequence[Tensor] = (),
         codec: Codec | None = None,
-        answers: type[Answer] = Answer,
+        answer_type: type[Answer] = Answer,
     ) -> None:
-        self._codec, self._answers_kind = codec, answers
-        self._waiting = Waiting(workers, tracker, comm.clock)
-        self._mirrors: dict[tuple[int, int], Mirror] = {}  # by worker and slot
-        self.labours, self.left_out, self.unsent = list[WorkerTotals](), 0, dict[int, Tensor]()
-        self._comm, self._shards, self._store, self._tracker = comm, shards, store, tracker
-        self._charge, self._meet, self._buffers = charge, meet, buffers
-        size = sum(buffer.nbytes for buffer in buffers)
-        self._packed = torch.empty(size, dtype=torch.uint8, device=store.memory.device)
-        self._workers, self._working, self._leaving = workers, set(workers), list[int]()
-        self._initial_workers, self._open = initial_workers, comm.rank != 0
-        self._answers: list[tuple[int, Request]] = []
-        self._header = RequestHeader.room()
-
-    def serve(self) -> Iterator[tuple[int, float]]:
-        """Serve; yields the examples and the loss of every push that brings some, before the tracker is told of it.
-
-        The others go on until the first server has closed, so that nobody waits for one that has left.
-
-        Raises:
-            PeerLost: another server is dead.
-        """
-        while self._working or self._open:
-            try:
-                self._settle()
-                source = self._comm.recv(self._header, None, Tag.REQUEST)
-                done = self._obey(source, RequestHeader.read(self._header))
-                if done is not None:
-                    yield done
-                    self._tracker.applied(*done)
-            except PeerLost as lost:
-                self._bury(lost)
+        device = store.memory.device
+        super().__init__(comm, shards, workers, initial_workers, tracker, charge, buffers, codec, RequestHeader, device)
+        self.unsent: dict[int, Tensor] = {}
+        self._store, self._on_gather, self._answer_type = store, on_gather, answer_type
+        self._finished: list[int] = []
+        self._awaits_close = comm.rank != 0
+        self._pending_sends: list[tuple[int, Request]] = []  # with the receiver's rank
 
     def dismiss(self, final: Final, errors: list[float]) -> None:
-        """Answer the farewells: why the task has ended, its errors, and the final weights.
+        """Send every finished worker the reason for stopping, the errors of the epochs and the final weights.
 
-        In one order on all servers. A worker takes shard after shard, from one server and another; so where a server
-        waited for a first worker, that one for a second server, and this one for a second worker, all might wait.
+        All servers go through the workers in rank order. A worker receives its shards one after another from different
+        servers, so servers that used different orders could deadlock.
         """
-        for rank in sorted(self._leaving):
+        for rank in sorted(self._finished):
             try:
                 if self._comm.rank == 0:
                     self._comm.send(final.tensor(), rank, Tag.FINAL)
@@ -99,115 +226,100 @@ class ShardServer:
                         self._comm.send(torch.tensor(errors, dtype=torch.float64), rank, Tag.FINAL)
                 for piece in self._shards.of(self._comm.rank):
                     self._comm.send(self._store.read(piece.slot), rank, Tag.WEIGHTS)
-            except PeerLost as lost:
-                self._bury(lost)
-        self._prune()
+            except PeerLost as error:
+                self._handle_failure(error)
+        self._prune_sends()
 
-    def call(self, kind: Kind, epoch: int) -> None:
-        """As the first server, ask the others to bring their shards together where `epoch` begins or the task ends."""
+    def notify_servers(self, kind: Kind, epoch: int) -> None:
+        """Send GATHER, SAVE or CLOSE from the first server to the others. `epoch` is the one that starts next."""
         for server in range(1, self._shards.owners):
             self._comm.send(RequestHeader(kind, version=epoch).tensor(), server, Tag.REQUEST)
 
-    def _obey(self, source: int, ask: RequestHeader) -> tuple[int, float] | None:
-        if ask.kind == Kind.CLOSE:
-            self._open = False  # at the end everybody comes by itself
-        elif ask.kind in (Kind.REST, Kind.SAVE):
-            self._meet(ask)
-        if source not in self._working:
-            return None  # a server; or what was under way when its sender died, which counts as lost
-        if ask.stop:
-            self._tracker.stopped(ask.stop)
-        worker = self._workers[source]
-        worker.taken = max(worker.taken, ask.taken)
-        match ask.kind:
-            case Kind.FETCH:
-                self._answer(source, self._shards.pieces[ask.piece])
-            case Kind.NEWS:
-                self._send(source, self._news().tensor(), Tag.NEWS)
-            case Kind.WAIT:
-                self._waiting.join(source, ask.version)
-            case Kind.PUSH:
-                return self._take(source, ask, worker)
-            case Kind.ROSTER:
-                alive = {self._workers[rank].number for rank in (*self._working, *self._leaving)}
-                dead = [number not in alive for number in range(self._initial_workers)]
-                self._comm.send(torch.tensor(dead, dtype=torch.int64), source, Tag.DEAD)
-            case Kind.FAREWELL:
-                self.left_out += ask.examples
-                self._part(source)
-        return None
+    def _prepare_receive(self) -> bool:
+        while self._working or self._awaits_close:
+            try:
+                self._release_waiting_workers()
+            except PeerLost as error:
+                self._handle_failure(error)
+            else:
+                return True
+        return False
 
-    def _settle(self) -> None:
-        """End the epoch if it is time, and answer those that have waited for that."""
+    def _release_waiting_workers(self) -> None:
+        """End the epoch if a quorum has finished it, and answer the workers that wait for that."""
         for rank in self._waiting.settle():
-            if self._waiting.leave(rank):  # it may have died since
-                self._send(rank, self._news().tensor(), Tag.NEWS)
+            if self._waiting.leave(rank):  # it may have failed in the meantime
+                self._send_status(rank, Tag.STATUS)
 
-    def _answer(self, source: int, piece: Piece) -> None:
-        self._send(source, self._news(self._store.versions[piece.slot]).tensor(), Tag.ANSWER)
-        weights = self._store.read(piece.slot)
-        if self._codec:
-            weights = self._mirrors.setdefault((source, piece.slot), Mirror(self._codec)).encode(weights)
-            self._charge(round(self._codec.effort * piece.length))
-        self._send(source, weights, Tag.WEIGHTS)
+    def _route_message(self, source: int, header: RequestHeader) -> PushReports:
+        if header.kind == Kind.CLOSE:
+            self._awaits_close = False
+        elif header.kind in (Kind.GATHER, Kind.SAVE):
+            self._on_gather(header)
+        elif source in self._working:  # a request that was in flight when its sender failed counts as lost
+            yield from self._handle_request(source, header)
 
-    def _news(self, version: int = 0) -> Answer:
-        return self._answers_kind.telling(self._tracker.status(), version)
-
-    def _send(self, to: int, x: Tensor, tag: int) -> None:
-        self._prune()
-        self._answers.append((to, self._comm.isend(x, to, tag)))
-
-    def _take(self, source: int, ask: RequestHeader, worker: Worker) -> tuple[int, float] | None:
-        piece = self._shards.pieces[ask.piece]
+    def _handle_push(self, source: int, header: RequestHeader) -> PushReports:
+        piece = self._shards.pieces[header.piece]
         x = self._store.room(piece.slot)
-        pushed = Pushed.receive(self._comm, source, ask.cuts, piece.start, x, self._codec)
+        pushed = Pushed.receive(self._comm, source, header.cuts, piece.start, x, self._codec)
         pushed.decode(x, self._store.weights(piece.slot), self._codec)
         if pushed.cuts:
             self._charge(pushed.effort)
-        if ask.piece == 0 and self._buffers:
-            self._comm.recv(self._packed, source, Tag.BUFFERS)
-            if source == min(self._working.union(self._leaving)):
-                unpack(self._packed, self._buffers)
-        self._store.apply(piece.slot, x, ask.version)
+        self._receive_buffers(source, header)
+        self._store.apply(piece.slot, x, header.version)
         self._charge(piece.length)
-        worker.applied += ask.examples
-        worker.waiting += ask.waiting
-        return (ask.examples, ask.loss) if ask.examples else None
+        yield from self._record_push(source, header)
 
-    def _part(self, source: int) -> None:
+    def _handle_finish(self, source: int, header: RequestHeader) -> None:
+        self.left_out[source] = header.examples
         if self._comm.rank == 0:
-            labour = WorkerTotals.room()
-            self._comm.recv(labour, source, Tag.PAYLOAD)
+            totals = self._receive_totals(source)
             if self._codec:
                 unsent = self._store.memory.new_empty(sum(piece.length for piece in self._shards.pieces))
                 offstage(self._comm).recv(unsent, source, Tag.UNSENT)
                 self.unsent[source] = unsent
-            self.labours.append(WorkerTotals.read(labour))
+            self.worker_totals[source] = totals
         self._working.discard(source)
-        self._leaving.append(source)
+        self._finished.append(source)
 
-    def _bury(self, lost: PeerLost) -> None:
-        """Go on without the workers that are lost."""
-        servers = frozenset(rank for rank in lost.ranks if rank < self._shards.owners)
+    def _handle_failure(self, error: PeerLost) -> None:
+        servers = frozenset(rank for rank in error.ranks if rank < self._shards.owners)
         if servers:
-            raise PeerLost(servers) from lost
-        for rank in lost.ranks & self._working:
+            raise PeerLost(servers) from error
+        for rank in error.ranks & self._working:
             self._working.discard(rank)
             self._waiting.leave(rank)
             self._tracker.died(self._workers[rank])
-        self._leaving = [rank for rank in self._leaving if rank not in lost.ranks]
-        self._answers = [(to, request) for to, request in self._answers if to not in lost.ranks]
+        self._finished = [rank for rank in self._finished if rank not in error.ranks]
+        self._pending_sends = [(to, request) for to, request in self._pending_sends if to not in error.ranks]
 
-    def _prune(self) -> None:
-        """Forget the answers that have come."""
-        kept, lost = [], frozenset[int]()
-        for to, request in self._answers:
+    def _get_live_workers(self) -> Collection[int]:
+        return self._working.union(self._finished)
+
+    def _read_shard(self, shard: int) -> tuple[Tensor, int]:
+        slot = self._shards.pieces[shard].slot
+        return self._store.read(slot), self._store.versions[slot]
+
+    def _build_answer(self, version: int) -> Answer:
+        return self._answer_type.from_status(self._tracker.status(), version)
+
+    def _send_roster(self, to: int, dead: Tensor) -> None:
+        self._comm.send(dead, to, Tag.DEAD)  # blocking, unlike the other answers; simulated times depend on it
+
+    def _send(self, x: Tensor, to: int, tag: int) -> None:
+        self._prune_sends()
+        self._pending_sends.append((to, self._comm.isend(x, to, tag)))
+
+    def _prune_sends(self) -> None:
+        """Drop the completed sends, and handle the failures that they reveal."""
+        pending, failed = [], frozenset[int]()
+        for to, request in self._pending_sends:
             try:
                 if not request.done():
-                    kept.append((to, request))
+                    pending.append((to, request))
             except PeerLost as error:
-                lost |= error.ranks  # who has heard of a death here does not hear of it again
-        self._answers = kept
-        if lost:
-            self._bury(PeerLost(lost))
+                failed |= error.ranks  # the communicator reports each failure only once
+        self._pending_sends = pending
+        if failed:
+            self._handle_failure(PeerLost(failed))

@@ -1,36 +1,106 @@
-"""The worker's side of shards that have copies."""
+"""The worker's side of replicated shards: a request goes to the primary, and to its successor if that fails."""
 
-from collections.abc import Iterator, Sequence
-from dataclasses import replace
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
 
 import torch
 from torch import Tensor
 
 from anabranch.comm.base import Communicator, Request
+from anabranch.errors import PeerLost
 from anabranch.objectives.factors import SufficientFactors
-from anabranch.strategies.parameter_server.connection import Arriving, Connection, Hearing
+from anabranch.strategies.parameter_server.client import BaseClient, Body, CompressedShards, PendingReply
 from anabranch.strategies.parameter_server.encoder import Encoder
-from anabranch.strategies.parameter_server.messages import EpochAnswer, Kind, Tag, packed
+from anabranch.strategies.parameter_server.messages import EpochAnswer, Kind, Tag
 from anabranch.strategies.parameter_server.partition import Partition
-from anabranch.strategies.parameter_server.replicated.exchange import Ask, Exchange
-from anabranch.strategies.parameter_server.replicated.holders import Holders
-from anabranch.strategies.parameter_server.replicated.messages import Order
-from anabranch.strategies.parameter_server.replicated.replication import FIRST
+from anabranch.strategies.parameter_server.replicated.holders import FIRST, Holders
+from anabranch.strategies.parameter_server.replicated.messages import ReplicatedHeader
 from anabranch.strategies.parameter_server.transport import PushInfo, WorkerTotals
 
+SendRequest = Callable[[int, int], Iterator[Request]]
+"""Called with a server and a shard. Sends the request, and yields the receives of its answer.
 
-class CopyClient(Connection):
-    """One worker's way to shards with copies: see `anabranch.strategies.parameter_server.transport.Transport`.
+The sends need no waiting for: an answer implies that the server has received them.
+"""
 
-    A push is done when all holders have it. Until then its memory is the push's, so that it can be sent again.
+
+@dataclass
+class _ServerCall:
+    """The requests in flight to one server. It answers in the order of the requests."""
+
+    server: int
+    shards: list[int]
+    receives: list[Request] = field(default_factory=list)
+
+
+class RetryingRequest:
+    """A request to the primaries of some shards, which is repeated for each shard whose primary fails.
 
     Args:
-        comm: see `Connection`, as for the others but the third.
-        shards: likewise.
-        copies: of each shard.
-        buffers: likewise.
-        encoder: likewise.
+        comm: contains the servers.
+        holders: this worker's view of the servers.
+        shards: the indices of the shards.
+        send: sends the request for one shard.
     """
+
+    def __init__(self, comm: Communicator, holders: Holders, shards: Iterable[int], send: SendRequest) -> None:
+        self._comm, self._holders, self._send = comm, holders, send
+        self._calls: list[_ServerCall] = []
+        self._start(shards)
+
+    def done(self) -> bool:
+        """Return whether every primary has answered."""
+        for call in list(self._calls):
+            try:
+                call.receives = [request for request in call.receives if not request.done()]
+            except PeerLost as error:
+                self._retry(call, error)
+            else:
+                if not call.receives:
+                    self._calls.remove(call)
+        return not self._calls
+
+    def wait(self) -> None:
+        """Block until every primary has answered."""
+        while self._calls:
+            call = self._calls[0]
+            try:
+                while call.receives:
+                    call.receives[0].wait()
+                    del call.receives[0]
+                del self._calls[0]
+            except PeerLost as error:
+                self._retry(call, error)
+
+    def _start(self, shards: Iterable[int]) -> None:
+        calls: dict[int, _ServerCall] = {}
+        for shard in shards:
+            server = self._holders.primary(shard)
+            calls.setdefault(server, _ServerCall(server, [])).shards.append(shard)
+        for call in calls.values():
+            self._calls.append(call)
+            try:
+                for shard in call.shards:
+                    for request in self._send(call.server, shard):
+                        call.receives.append(request)
+            except PeerLost as error:
+                self._retry(call, error)
+
+    def _retry(self, call: _ServerCall, error: PeerLost) -> None:
+        """Repeat `call` with the successors of its server. Raise if that server is alive, or was the last one."""
+        self._holders.remove_failed(error.ranks | self._comm.failed())
+        if call.server not in self._holders.dead:
+            raise error
+        for request in call.receives:  # an old receive must not write to the buffer of the new one
+            with suppress(PeerLost):
+                request.wait()
+        self._calls.remove(call)
+        self._start(call.shards)
+
+
+class ReplicatedClient(BaseClient):
+    """A worker's connection to `ReplicatedServer`s, which hold `copies` copies of each shard."""
 
     def __init__(
         self,
@@ -44,79 +114,62 @@ class CopyClient(Connection):
         self._holders = Holders(shards, copies)
         self._pushes = 0
 
-    def start_fetch(self, out: Tensor, taken: int) -> Hearing:
-        """Get the parameters into `out` [P]."""
+    def start_fetch(self, out: Tensor, taken: int) -> PendingReply:
+        """Request every shard from its primary, into `out` [P]."""
         self._taken = taken
-        headers, arriving = [self._answers.room() for _ in self._shards.pieces], Arriving()
+        answers, compressed = [self._answer_type.room() for _ in self.shards.pieces], CompressedShards()
 
-        def ask(server: int, shard: int) -> Iterator[Request]:
-            order = Order(Kind.FETCH, shard, taken=self._taken, stop=self._why)
-            self._comm.isend(order.tensor(), server, Tag.REQUEST)
-            yield from self._receive(shard, server, headers[shard], out, arriving)
+        def send(server: int, shard: int) -> Iterator[Request]:
+            self.send_header(server, ReplicatedHeader(Kind.FETCH, shard, taken=self._taken, stop=self._stop_reason))
+            yield from self._receive_shard(shard, server, answers[shard], out, compressed)
 
-        return self._exchange(ask, headers, arriving)
+        return self._track_reply(self._request_all_shards(send), answers, compressed)
 
     def start_push(
         self, x: Tensor, versions: Sequence[int], note: PushInfo, factors: Sequence[SufficientFactors] = ()
     ) -> Request:
-        """Push `x` [P]; the first shard's primary counts for all, so the note and the buffers go with that shard."""
-        self._begin(note)
-        self._encoder.price(note.worth)
+        """Send every shard of `x` [P] to its primary.
+
+        The push completes when all holders have it. Until then `x` must not change, because it may be sent again.
+        """
         self._pushes += 1
-        factors = self._encoder.chosen(factors, self._shards, x.element_size())
-        contents = [self._encoder.content(x, piece, factors) for piece in self._shards.pieces]
-        buffers = packed(self._buffers) if self._buffers else None
-        self.pushed_bytes += sum(content.nbytes for _, content in contents)
-        order = Order(Kind.PUSH, taken=self._taken, number=self._pushes, stop=self._why)
-        headers = [self._answers.room() for _ in contents]
+        template = ReplicatedHeader(Kind.PUSH, number=self._pushes, stop=self._stop_reason)
+        encoded = list(self._encode_push(template, x, versions, note, factors))
+        answers = [self._answer_type.room() for _ in encoded]
 
-        def ask(server: int, shard: int) -> Iterator[Request]:
-            (cuts, content), told = contents[shard], note if shard == FIRST else PushInfo()
-            own = replace(order, piece=shard, version=versions[shard], cuts=len(cuts))
-            own = replace(own, examples=told.examples, loss=told.loss, waiting=told.waiting)
-            self._comm.isend(own.tensor(), server, Tag.REQUEST)
-            if cuts:
-                self._comm.isend(torch.cat([cut.tensor() for cut in cuts]), server, Tag.CUTS)
-            self._comm.isend(content, server, Tag.PAYLOAD)
-            if shard == FIRST and buffers is not None:
-                self._comm.isend(buffers, server, Tag.BUFFERS)
-            yield self._comm.irecv(headers[shard], server, Tag.DONE)
+        def send(server: int, shard: int) -> Iterator[Request]:
+            self._send_request(server, *encoded[shard])
+            yield self._comm.irecv(answers[shard], server, Tag.DONE)
 
-        self._account(note)
-        return self._exchange(ask, headers)
+        return self._track_reply(self._request_all_shards(send), answers)
 
     def await_end(self, epoch: int) -> Request:
-        """Tell that this worker has finished its pass of `epoch`; done when a quorum has, or all are to stop."""
-        order, header = Order(Kind.WAIT, version=epoch, taken=self._taken, stop=self._why), self._answers.room()
-
-        def ask(server: int, _shard: int) -> Iterator[Request]:
-            self._comm.isend(order.tensor(), server, Tag.REQUEST)
-            yield self._comm.irecv(header, server, Tag.NEWS)
-
-        return self._exchange(ask, [header])
+        """Ask the leader to answer when `epoch` has ended."""
+        header = ReplicatedHeader(Kind.WAIT, version=epoch, taken=self._taken, stop=self._stop_reason)
+        answer = self._answer_type.room()
+        return self._track_reply(self._request_leader(header, answer, Tag.STATUS), [answer])
 
     def roster(self, workers: int) -> frozenset[int]:
-        """The workers, counted from 0, that are known to be dead."""
+        """Ask the leader which workers have failed."""
         dead = torch.zeros(workers, dtype=torch.int64)
-
-        def ask(server: int, _shard: int) -> Iterator[Request]:
-            self._comm.isend(Order(Kind.ROSTER, taken=self._taken).tensor(), server, Tag.REQUEST)
-            yield self._comm.irecv(dead, server, Tag.DEAD)
-
-        Exchange(self._comm, self._holders, [FIRST], ask).wait()
+        self._request_leader(ReplicatedHeader(Kind.ROSTER, taken=self._taken), dead, Tag.DEAD).wait()
         return frozenset(dead.nonzero().view(-1).tolist())
 
-    def farewell(self, labour: WorkerTotals, left_out: int = 0) -> None:
-        """Tell that this worker has ended, what it did, and how many examples of its passes it has left out."""
-        header = self._answers.room()
+    def finish(self, totals: WorkerTotals, left_out: int = 0) -> None:
+        """Report that this worker has finished. It skipped `left_out` examples because a quorum ended the epoch."""
+        header = ReplicatedHeader(Kind.FINISH, examples=left_out, taken=self._taken)
+        answer = self._answer_type.room()
+        request = self._request_leader(header, answer, Tag.FINAL, [(totals.tensor(), Tag.PAYLOAD)])
+        self._track_reply(request, [answer]).wait()
 
-        def ask(server: int, _shard: int) -> Iterator[Request]:
-            self._comm.isend(Order(Kind.FAREWELL, examples=left_out, taken=self._taken).tensor(), server, Tag.REQUEST)
-            self._comm.isend(labour.tensor(), server, Tag.PAYLOAD)
-            yield self._comm.irecv(header, server, Tag.FINAL)
+    def _request_all_shards(self, send: SendRequest) -> RetryingRequest:
+        return RetryingRequest(self._comm, self._holders, range(len(self.shards.pieces)), send)
 
-        self._exchange(ask, [header]).wait()
+    def _request_leader(self, header: ReplicatedHeader, answer: Tensor, tag: Tag, body: Body = ()) -> RetryingRequest:
+        """Send a request to the first shard's primary, and receive its answer, which has `tag`, into `answer`."""
 
-    def _exchange(self, ask: Ask, headers: Sequence[Tensor], arriving: Arriving | None = None) -> Hearing:
-        """Ask about the first shards, one for each of `headers`."""
-        return self._hearing(Exchange(self._comm, self._holders, range(len(headers)), ask), headers, arriving)
+        def send(server: int, _shard: int) -> Iterator[Request]:
+            self._send_request(server, header, body)
+            yield self._comm.irecv(answer, server, tag)
+
+        return RetryingRequest(self._comm, self._holders, [FIRST], send)

@@ -16,6 +16,9 @@ from collections.abc import Collection, Iterable
 from anabranch.errors import PeerLost, flag
 from anabranch.strategies.parameter_server.partition import Partition, Piece
 
+FIRST = 0
+"""The index of the shard whose primary is the leader, which counts the task's progress for all servers."""
+
 
 def order(piece: Piece, servers: int) -> tuple[int, ...]:
     """All of `servers`, in the order in which they hold the shard."""
@@ -56,7 +59,7 @@ class Holders:
     def __init__(self, shards: Partition, copies: int) -> None:
         self.servers, self.dead = shards.owners, frozenset[int]()
         self._shards, self._copies = shards, copies
-        self._each = self._found()
+        self._each = self._assign_holders()
 
     def of(self, shard: int) -> tuple[int, ...]:
         """The holders of the shard of this number, its primary first."""
@@ -70,19 +73,15 @@ class Holders:
         """The numbers of the shards whose primary that is."""
         return [shard for shard, each in enumerate(self._each) if each[0] == server]
 
-    def bury(self, ranks: Iterable[int]) -> bool:
-        """Learn who is dead; whether a server is among them that was not known to be.
-
-        Raises:
-            AllCopiesLost: no server lives any more.
-        """
+    def remove_failed(self, ranks: Iterable[int]) -> bool:
+        """Record failed ranks, and return whether they include a new server. Raise if no server is left."""
         fresh = {rank for rank in ranks if rank < self.servers} - self.dead
         if not fresh:
             return False
         self.dead |= fresh
         if len(self.dead) == self.servers:
             raise AllCopiesLost(self.dead)
-        self._each = self._found()
+        self._each = self._assign_holders()
         return True
 
     def before(self, shard: int, server: int) -> frozenset[int]:
@@ -90,5 +89,5 @@ class Holders:
         each = order(self._shards.pieces[shard], self.servers)
         return frozenset(each[: each.index(server)])
 
-    def _found(self) -> list[tuple[int, ...]]:
+    def _assign_holders(self) -> list[tuple[int, ...]]:
         return [holders(piece, self.servers, self._copies, self.dead) for piece in self._shards.pieces]

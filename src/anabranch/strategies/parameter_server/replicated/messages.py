@@ -1,6 +1,6 @@
-"""What is said where shards have copies: by workers to primaries, and between servers.
+"""The messages of replicated parameter servers, from workers to primaries and between servers.
 
-Every message begins with an `Order`. Workers are answered once all holders of the shard have what they have pushed.
+Every message starts with a `ReplicatedHeader`. A push is answered once all holders of the shard have it.
 """
 
 import json
@@ -13,31 +13,30 @@ from torch import Tensor
 
 from anabranch.comm.base import Communicator
 from anabranch.comm.tensors import share_text
-from anabranch.strategies.parameter_server.messages import RequestHeader, packed, unpack
-from anabranch.strategies.parameter_server.outbox import Outbox
+from anabranch.strategies.parameter_server.messages import Outbox, RequestHeader, packed, unpack
 
 
-class Between(IntEnum):
-    """Kinds of orders from one server to another, beside those of workers."""
+class ServerKind(IntEnum):
+    """The kinds of message between servers. Their values do not overlap with `Kind`."""
 
-    ENTRY = 100  # what the primary has done to a shard, for its other holders to do likewise
-    COPY = 101  # the whole shard, to a new holder
-    KEPT = 102  # to the primary: this holder has all up to the entry `sequence`
-    GATHER = 103  # from the first server: tell me the shard's weights
-    CLOSE = 104  # all workers have ended
-    ADVANCE = 105  # pushes have the learning rate of `epoch` from now on
-    GATHER_STATE = 106  # as GATHER, with the state of the update rule
+    ENTRY = 100  # an operation of the primary on a shard, which the other holders repeat
+    COPY = 101  # a complete shard, for a new holder
+    ACK = 102  # to the primary: this holder has all entries up to `sequence`
+    GATHER = 103  # from the leader: send the shard's weights
+    CLOSE = 104  # all workers have finished
+    ADVANCE = 105  # apply pushes with the learning rate of `epoch` from now on
+    GATHER_STATE = 106  # like GATHER, with the optimizer state
 
 
 @dataclass(frozen=True)
-class Order(RequestHeader):
-    """A request, or what one server tells another.
+class ReplicatedHeader(RequestHeader):
+    """The header of a worker's request, or of a message between servers.
 
     Attributes:
-        number: of a push, counted by its worker from 1; 0 of what is no push.
-        worker: the rank whose push it is, where a primary passes it on.
-        sequence: of an entry, counted by the shard from 1.
-        epoch: whose learning rate it has.
+        number: the worker's count of its pushes, from 1. 0 in other messages.
+        worker: the rank of the worker, when a primary forwards a push.
+        sequence: the position of an entry in the shard's log, from 1.
+        epoch: the epoch whose learning rate applies.
     """
 
     number: int = 0
@@ -47,37 +46,37 @@ class Order(RequestHeader):
 
 
 @dataclass(frozen=True)
-class Parcel:
-    """Text and tensors in one.
+class Payload:
+    """JSON metadata and named tensors that are sent together.
 
     Attributes:
-        about: what the text says.
-        content: of the tensors [bytes].
+        metadata: includes the dtypes and shapes of the tensors.
+        content: the bytes of the tensors.
     """
 
-    about: dict[str, Any]
+    metadata: dict[str, Any]
     content: Tensor
 
     @classmethod
-    def of(cls, about: dict[str, Any], tensors: dict[str, Tensor], device: torch.device) -> Self:
-        """A copy of `tensors`, by name, which stays as it is."""
+    def pack(cls, metadata: dict[str, Any], tensors: dict[str, Tensor], device: torch.device) -> Self:
+        """Build a payload with a copy of `tensors` on `device`."""
         shapes = {name: [str(tensor.dtype).removeprefix("torch."), *tensor.shape] for name, tensor in tensors.items()}
-        here = [tensor.to(device) for tensor in tensors.values()]
-        return cls(about | {"tensors": shapes}, packed(here) if here else torch.empty(0, dtype=torch.uint8))
+        moved = [tensor.to(device) for tensor in tensors.values()]
+        return cls(metadata | {"tensors": shapes}, packed(moved) if moved else torch.empty(0, dtype=torch.uint8))
 
     def tensors(self) -> dict[str, Tensor]:
-        """What `of` was given, on its device."""
-        found = {
+        """Unpack the tensors, on the device of `content`."""
+        tensors = {
             name: torch.empty(shape, dtype=getattr(torch, dtype), device=self.content.device)
-            for name, (dtype, *shape) in self.about["tensors"].items()
+            for name, (dtype, *shape) in self.metadata["tensors"].items()
         }
-        if found:
-            unpack(self.content, list(found.values()))
-        return found
+        if tensors:
+            unpack(self.content, list(tensors.values()))
+        return tensors
 
     def send(self, outbox: Outbox, to: int, tag: int) -> None:
-        """Get it under way, in up to three messages."""
-        text = json.dumps(self.about).encode()
+        """Start sending the payload, in up to three messages."""
+        text = json.dumps(self.metadata).encode()
         outbox.send(torch.tensor([len(text), len(self.content)]), to, tag)
         outbox.send(torch.frombuffer(bytearray(text), dtype=torch.uint8), to, tag)
         if len(self.content):
@@ -85,7 +84,7 @@ class Parcel:
 
     @classmethod
     def receive(cls, comm: Communicator, source: int, tag: int, device: torch.device) -> Self:
-        """What `source` sends."""
+        """Receive a payload from `source` onto `device`."""
         sizes = torch.zeros(2, dtype=torch.int64)
         comm.recv(sizes, source, tag)
         text, size = torch.zeros(int(sizes[0]), dtype=torch.uint8), int(sizes[1])
@@ -95,10 +94,10 @@ class Parcel:
             comm.recv(content, source, tag)
         return cls(json.loads(text.numpy().tobytes()), content)
 
-    def share(self, comm: Communicator) -> Self:
-        """That of rank 0, on every rank. Collective; what the others give is ignored."""
-        about = json.loads(share_text(comm, json.dumps(self.about | {"size": len(self.content)})))
-        content = self.content if comm.rank == 0 else self.content.new_empty(about["size"])
-        if about["size"]:
+    def broadcast(self, comm: Communicator) -> Self:
+        """Return rank 0's payload on every rank. Collective."""
+        metadata = json.loads(share_text(comm, json.dumps(self.metadata | {"size": len(self.content)})))
+        content = self.content if comm.rank == 0 else self.content.new_empty(metadata["size"])
+        if metadata["size"]:
             comm.broadcast(content, root=0)
-        return type(self)(about, content)
+        return type(self)(metadata, content)

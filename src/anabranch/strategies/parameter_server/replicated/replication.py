@@ -1,6 +1,10 @@
-"""The copies that one server holds, and how they stay the same as those of others."""
+"""The copies of shards on one server, and the protocol that keeps them identical to those on other servers.
 
-from collections import deque
+The primary of a shard numbers its operations, the entries, and forwards them to the other holders, the backups. An
+entry is committed when all backups have acknowledged it. Workers get their replies only then.
+"""
+
+from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 
@@ -9,35 +13,213 @@ from torch import Tensor
 
 from anabranch.comm.base import Communicator
 from anabranch.comm.compression import Codec
+from anabranch.optim import FlatOptimizer
 from anabranch.strategies.parameter_server.encoder import Pushed
-from anabranch.strategies.parameter_server.messages import Tag
-from anabranch.strategies.parameter_server.outbox import Outbox
-from anabranch.strategies.parameter_server.partition import Partition
-from anabranch.strategies.parameter_server.replicated.holders import AllCopiesLost, Holders
-from anabranch.strategies.parameter_server.replicated.messages import Between, Order, Parcel
-from anabranch.strategies.parameter_server.replicated.shard import ShardCopy, Snapshot
-from anabranch.strategies.parameter_server.update import Update
+from anabranch.strategies.parameter_server.messages import Outbox, Tag
+from anabranch.strategies.parameter_server.partition import Partition, Piece
+from anabranch.strategies.parameter_server.replicated.holders import FIRST, AllCopiesLost, Holders
+from anabranch.strategies.parameter_server.replicated.messages import Payload, ReplicatedHeader, ServerKind
+from anabranch.strategies.parameter_server.store import ShardStore
+from anabranch.strategies.parameter_server.update import Descend, Update
 
-FIRST = 0
-"""The number of the shard whose primary counts for all: an account goes with each of its entries."""
+WEIGHTS = "weights"
+_OPTIMIZER_PREFIX = "rule."
+_STARTS = "starts"
+
+
+class ShardCopy:
+    """One copy of a shard. Copies that apply the same entries in the same order are bitwise identical.
+
+    Args:
+        piece: the shard.
+        weights: [P], the initial weights of all shards.
+        update: the effect of a push.
+
+    Attributes:
+        sequence: the number of the last entry in this copy.
+        epoch: the epoch whose learning rate the last push used.
+    """
+
+    def __init__(self, piece: Piece, weights: Tensor, update: Update) -> None:
+        self.sequence = self.epoch = 0
+        self._last_push = dict[int, int]()  # the number of each worker's last push, by rank
+        self._optimizer: FlatOptimizer | None = None
+        only_piece = Piece(piece.start, piece.stop, piece.owner, 0, 0)
+        self._store = ShardStore([only_piece], weights, update, self._build_optimizer)
+
+    @property
+    def weights(self) -> Tensor:
+        """The shard's weights [n], not a copy."""
+        return self._store.memory
+
+    @property
+    def version(self) -> int:
+        """The number of applied pushes."""
+        return self._store.versions[0]
+
+    @property
+    def staleness(self) -> Counter[int]:
+        """The staleness histogram of the applied pushes."""
+        return self._store.staleness
+
+    def has(self, worker: int, number: int) -> bool:
+        """Return whether push `number` of the rank `worker` has been applied."""
+        return self._last_push.get(worker, 0) >= number
+
+    def apply(self, x: Tensor, base: int, worker: int, number: int, epoch: int) -> None:
+        """Apply a push of `x` [n] that was computed from version `base`. `x` may be overwritten."""
+        if self._optimizer is not None and epoch > self.epoch:
+            self._optimizer.advance(epoch)
+        self._store.apply(0, x, min(base, self.version))  # a failed primary may not have forwarded its last pushes
+        self._last_push[worker], self.epoch = number, max(epoch, self.epoch)
+
+    def state(self) -> dict[str, Tensor]:
+        """Return the optimizer state."""
+        return self._optimizer.state() if self._optimizer is not None else {}
+
+    def resume(self, state: dict[str, Tensor]) -> None:
+        """Restore the optimizer state of an earlier run."""
+        if self._optimizer is not None:
+            self._optimizer.restore(state)
+
+    def export(self, *, with_optimizer: bool = True) -> Payload:
+        """Return everything that another server needs to continue with this shard, or omit the optimizer state."""
+        tensors = {WEIGHTS: self.weights}
+        if with_optimizer:
+            tensors |= {_OPTIMIZER_PREFIX + name: tensor for name, tensor in self.state().items()}
+        metadata = {
+            "sequence": self.sequence,
+            "epoch": self.epoch,
+            "version": self.version,
+            "last": list(self._last_push.items()),
+            "staleness": list(self.staleness.items()),
+        }
+        return Payload.pack(metadata, tensors, self.weights.device)
+
+    def restore(self, payload: Payload) -> None:
+        """Overwrite this copy with the result of another copy's `export`."""
+        metadata, tensors = payload.metadata, payload.tensors()
+        self.sequence, self.epoch = metadata["sequence"], metadata["epoch"]
+        self._store.versions[0] = metadata["version"]
+        self._last_push = {int(worker): int(number) for worker, number in metadata["last"]}
+        self._store.staleness = Counter({int(age): int(pushes) for age, pushes in metadata["staleness"]})
+        self.weights.copy_(tensors[WEIGHTS])
+        if self._optimizer is not None:
+            self._optimizer.restore(extract_optimizer_state(tensors))
+            self._optimizer.advance(self.epoch)
+
+    def _build_optimizer(self, update: Descend, weights: Tensor) -> FlatOptimizer:
+        self._optimizer = update.owner_rule.build(weights)
+        return self._optimizer
+
+
+def extract_optimizer_state(tensors: dict[str, Tensor]) -> dict[str, Tensor]:
+    """Return the optimizer state among the tensors of an exported shard."""
+    prefix = _OPTIMIZER_PREFIX
+    return {name.removeprefix(prefix): tensor for name, tensor in tensors.items() if name.startswith(prefix)}
+
+
+class Snapshot:
+    """The optimizer state of all shards as checkpoints store it, so that a run can resume with other shards.
+
+    State per weight is stored as one tensor [P]. A scalar, such as the step count, has one value per shard.
+
+    Args:
+        length: P.
+        tensors: the `tensors` of an earlier snapshot.
+    """
+
+    def __init__(self, length: int, tensors: dict[str, Tensor] | None = None) -> None:
+        self.tensors = dict(tensors or {})
+        self._length = length
+
+    def put(self, shards: Partition, shard: int, state: dict[str, Tensor]) -> None:
+        """Store the optimizer state of one shard."""
+        piece = shards.pieces[shard]
+        if state and _STARTS not in self.tensors:
+            self.tensors[_STARTS] = torch.tensor([each.start for each in shards.pieces])
+        for name, tensor in state.items():
+            per_weight = tensor.dim() > 0
+            size = self._length if per_weight else len(shards.pieces)
+            stored = self.tensors.setdefault(name, tensor.new_zeros(size))
+            if per_weight:
+                stored[piece.start : piece.stop] = tensor
+            else:
+                stored[shard] = tensor
+
+    def state(self, piece: Piece) -> dict[str, Tensor]:
+        """Return the optimizer state for `piece`, which need not be one of the stored shards."""
+        if _STARTS not in self.tensors:
+            return {}
+        shard = int((self.tensors[_STARTS] <= piece.start).sum()) - 1
+        return {
+            name: stored[piece.start : piece.stop] if len(stored) == self._length else stored[shard].clone()
+            for name, stored in self.tensors.items()
+            if name != _STARTS
+        }
+
+
+class Backups:
+    """A primary's view of one shard's backups, and the replies that wait for them. `servers` start up to date."""
+
+    def __init__(self, servers: Iterable[int] = ()) -> None:
+        self._acknowledged = dict.fromkeys(servers, 0)  # the last entry that each backup has
+        self._deferred = deque[tuple[int, int, int]]()  # the entry that a reply waits for, its receiver and its tag
+
+    def __contains__(self, server: int) -> bool:
+        return server in self._acknowledged
+
+    @property
+    def has_deferred_replies(self) -> bool:
+        """Whether a reply is still unsent."""
+        return bool(self._deferred)
+
+    def add(self, server: int) -> None:
+        """Add a backup that was sent the shard and has not acknowledged it yet."""
+        self._acknowledged[server] = -1
+
+    def acknowledge(self, server: int, sequence: int) -> None:
+        """Record that `server` has all entries up to `sequence`."""
+        if server in self._acknowledged:
+            self._acknowledged[server] = max(self._acknowledged[server], sequence)
+
+    def remove_failed(self, ranks: Iterable[int]) -> None:
+        """Stop waiting for the failed `ranks`, and drop the replies to them."""
+        failed = set(ranks)
+        self._acknowledged = {server: last for server, last in self._acknowledged.items() if server not in failed}
+        self._deferred = deque(reply for reply in self._deferred if reply[1] not in failed)
+
+    def defer_reply(self, sequence: int, rank: int, tag: int) -> None:
+        """Hold a reply to `rank` back until the entry `sequence` is committed."""
+        self._deferred.append((sequence, rank, tag))
+
+    def get_committed(self, last: int) -> int:
+        """Return the last entry that all holders have. `last` is the primary's."""
+        return min(self._acknowledged.values(), default=last)
+
+    def pop_due_replies(self) -> Iterator[tuple[int, int]]:
+        """Yield the receiver and the tag of each reply whose entry is committed."""
+        while self._deferred and self._deferred[0][0] <= self.get_committed(self._deferred[0][0]):
+            _, rank, tag = self._deferred.popleft()
+            yield rank, tag
 
 
 class Replication:
-    """One server's copies: it is primary of some, and follows the primaries of the others.
+    """The shards on one server. It is the primary of some, and a backup of the others.
 
     Args:
         comm: ranks 0, 1, … are the servers.
-        outbox: of this rank.
-        holders: who holds what.
-        shards: how the parameters are cut.
-        weights: [P], all weights at the start.
-        update: what a push does.
-        codec: of what is pushed, if it is compressed.
-        charge: told how many weights were updated.
-        account: tells what the successor of the first shard's primary must know.
+        outbox: this rank's sends.
+        holders: this rank's view of the servers.
+        shards: the partition of the parameters.
+        weights: [P], the initial weights.
+        update: the effect of a push.
+        codec: compresses pushes, or None.
+        charge: called with the number of updated weights.
+        export_leader_state: returns the state for the next leader, which accompanies each entry of the first shard.
 
     Attributes:
-        account: the last one that came from another server.
+        leader_state: the last such state that this server has received.
     """
 
     def __init__(
@@ -50,172 +232,123 @@ class Replication:
         update: Update,
         codec: Codec | None,
         charge: Callable[[int], None],
-        account: Callable[[], Parcel],
+        export_leader_state: Callable[[], Payload],
     ) -> None:
-        self.account: Parcel | None = None
+        self.leader_state: Payload | None = None
         self._comm, self._outbox, self._holders, self._shards = comm, outbox, holders, shards
         self._weights, self._update, self._codec, self._charge = weights, update, codec, charge
-        self._tell = account
-        held = [number for number in range(len(shards.pieces)) if comm.rank in holders.of(number)]
-        self._copies = {number: self._new(number) for number in held}
-        self._backups = {number: Backups(holders.of(number)[1:]) for number in holders.led_by(comm.rank)}
-        self._busy: int | None = None
+        self._export_leader_state = export_leader_state
+        held = [shard for shard in range(len(shards.pieces)) if comm.rank in holders.of(shard)]
+        self._copies = {shard: self._build_copy(shard) for shard in held}
+        self._backups = {shard: Backups(holders.of(shard)[1:]) for shard in holders.led_by(comm.rank)}
+        self._unreplicated: int | None = None  # the shard between `apply_if_new` and `replicate`
 
     def __getitem__(self, shard: int) -> ShardCopy:
-        """This server's copy of the shard of that number.
-
-        Raises:
-            AllCopiesLost: it has none, though it was asked.
-        """
+        """Return this server's copy. It is asked for a shard that it lacks only if all holders have failed."""
         if shard not in self._copies:
             raise AllCopiesLost(self._holders.dead)
         return self._copies[shard]
 
     def resume(self, snapshot: Snapshot) -> None:
-        """Go on with what the update rule of an earlier run kept."""
-        for number, copy in self._copies.items():
-            copy.resume(snapshot.state(self._shards.pieces[number]))
+        """Restore the optimizer state of an earlier run."""
+        for shard, copy in self._copies.items():
+            copy.resume(snapshot.state(self._shards.pieces[shard]))
 
-    def begin(self, order: Order, pushed: Pushed) -> bool:
-        """As the primary, do what a worker has pushed; whether that was new. `finish` must follow."""
-        copy = self._copies[order.piece]
-        if copy.has(order.worker, order.number):
+    def receive_push(self, source: int, header: ReplicatedHeader) -> Pushed:
+        """Receive the push that follows `header`."""
+        piece, weights = self._shards.pieces[header.piece], self._copies[header.piece].weights
+        return Pushed.receive(self._comm, source, header.cuts, piece.start, torch.empty_like(weights), self._codec)
+
+    def apply_if_new(self, header: ReplicatedHeader, pushed: Pushed) -> bool:
+        """Apply a push on the primary unless it is a repetition. If this returns True, `replicate` must follow."""
+        copy = self._copies[header.piece]
+        if copy.has(header.worker, header.number):
             return False
-        self._busy = order.piece
-        self._apply(copy, order, pushed)
+        self._unreplicated = header.piece
+        self._apply(copy, header, pushed)
         return True
 
-    def finish(self, order: Order, pushed: Pushed | None = None) -> None:
-        """Pass on what was done to a shard, or, without a push, what the first one's account tells now."""
-        shard, copy = order.piece, self._copies[order.piece]
+    def replicate(self, header: ReplicatedHeader, pushed: Pushed | None = None) -> None:
+        """Send the next entry to the backups. Without a push, it carries only the leader's state."""
+        shard, copy = header.piece, self._copies[header.piece]
         copy.sequence += 1
-        self._busy = None
-        account = self._tell() if shard == FIRST else None
-        entry = replace(order, kind=Between.ENTRY, sequence=copy.sequence)
+        self._unreplicated = None
+        leader_state = self._export_leader_state() if shard == FIRST else None
+        entry = replace(header, kind=ServerKind.ENTRY, sequence=copy.sequence)
         for server in self._holders.of(shard)[1:]:
             if server not in self._backups[shard]:
-                continue  # it is sent the whole below
+                continue  # it gets the complete shard below
             self._outbox.send(entry.tensor(), server, Tag.REQUEST)
             if pushed:
                 pushed.send(self._outbox, server)
-            if account:
-                account.send(self._outbox, server, Tag.ACCOUNT)
-        self._supply(shard)
+            if leader_state:
+                leader_state.send(self._outbox, server, Tag.LEADER_STATE)
+        self._initialize_backups(shard)
 
-    def promise(self, shard: int, rank: int, tag: int) -> None:
-        """Answer `rank` when all holders of the shard have what this server has of it."""
-        self._backups[shard].promise(self._copies[shard].sequence, rank, tag)
+    def defer_reply(self, shard: int, rank: int, tag: int) -> None:
+        """Hold a reply to `rank` back until the shard's current entry is committed."""
+        self._backups[shard].defer_reply(self._copies[shard].sequence, rank, tag)
 
-    def due(self) -> list[tuple[int, int]]:
-        """Whom to answer now, with which tag."""
-        return [found for backups in self._backups.values() for found in backups.due()]
+    def pop_due_replies(self) -> list[tuple[int, int]]:
+        """Return the receiver and the tag of each reply that can be sent now."""
+        return [reply for backups in self._backups.values() for reply in backups.pop_due_replies()]
 
-    def safe(self, shard: int) -> int:
-        """The last entry of a shard that no death of its primary can undo."""
-        return self._backups[shard].safe(self._copies[shard].sequence)
+    def has_deferred_replies(self, shard: int) -> bool:
+        """Return whether a reply about `shard` is still unsent."""
+        return self._backups[shard].has_deferred_replies
 
-    def owes(self, shard: int) -> bool:
-        """Whether somebody was promised an answer, and has none."""
-        return self._backups[shard].owes
+    def get_committed(self, shard: int) -> int:
+        """Return the last entry of `shard` that a failure of its primary cannot undo."""
+        return self._backups[shard].get_committed(self._copies[shard].sequence)
 
-    def follow(self, source: int, order: Order) -> None:
-        """As another holder, take in what the primary `source` tells: all of it, or nothing if it dies over it."""
-        shard, device = order.piece, self._weights.device
-        whole = Parcel.receive(self._comm, source, Tag.COPY, device) if order.kind == Between.COPY else None
-        pushed = self.receive(source, order) if order.number and not whole else None
+    def follow(self, source: int, header: ReplicatedHeader) -> None:
+        """Apply an entry or a complete shard from the primary `source`. If it fails while sending, nothing changes."""
+        shard, device = header.piece, self._weights.device
+        complete = Payload.receive(self._comm, source, Tag.COPY, device) if header.kind == ServerKind.COPY else None
+        pushed = self.receive_push(source, header) if header.number and not complete else None
         if shard == FIRST:
-            self.account = Parcel.receive(self._comm, source, Tag.ACCOUNT, device)
-        if whole:
-            self._copies[shard] = self._new(shard)
-            self._copies[shard].restore(whole)
+            self.leader_state = Payload.receive(self._comm, source, Tag.LEADER_STATE, device)
+        if complete:
+            self._copies[shard] = self._build_copy(shard)
+            self._copies[shard].restore(complete)
         elif pushed:
-            self._apply(self._copies[shard], order, pushed)
-        self._copies[shard].sequence = order.sequence
-        kept = Order(Between.KEPT, shard, sequence=order.sequence)
-        self._outbox.send(kept.tensor(), source, Tag.REQUEST)
+            self._apply(self._copies[shard], header, pushed)
+        self._copies[shard].sequence = header.sequence
+        ack = ReplicatedHeader(ServerKind.ACK, shard, sequence=header.sequence)
+        self._outbox.send(ack.tensor(), source, Tag.REQUEST)
 
-    def keeps(self, server: int, order: Order) -> None:
-        """As the primary, hear how far another holder is."""
-        self._backups[order.piece].keeps(server, order.sequence)
+    def acknowledge(self, server: int, header: ReplicatedHeader) -> None:
+        """Record an acknowledgement from the backup `server`."""
+        self._backups[header.piece].acknowledge(server, header.sequence)
 
-    def lose(self, ranks: frozenset[int]) -> None:
-        """Go on without ranks that have died, as `holders` knows."""
+    def remove_failed(self, ranks: frozenset[int]) -> None:
+        """Continue without `ranks`, which `holders` has already removed, and send shards to their new holders."""
         for backups in self._backups.values():
-            backups.lose(ranks)
+            backups.remove_failed(ranks)
         for shard in self._holders.led_by(self._comm.rank):
             self._backups.setdefault(shard, Backups())
-            if shard != self._busy:
-                self._supply(shard)
+            if shard != self._unreplicated:
+                self._initialize_backups(shard)
 
-    def receive(self, source: int, order: Order) -> Pushed:
-        """The push that comes with `order`."""
-        piece, weights = self._shards.pieces[order.piece], self._copies[order.piece].weights
-        return Pushed.receive(self._comm, source, order.cuts, piece.start, torch.empty_like(weights), self._codec)
-
-    def _supply(self, shard: int) -> None:
-        """Send the whole shard to holders that have nothing of it, or another past."""
+    def _initialize_backups(self, shard: int) -> None:
+        """Send the complete shard to the holders that lack it, or that followed another primary."""
         for server in self._holders.of(shard)[1:]:
             if server not in self._backups[shard]:
                 copy = self[shard]
                 self._backups[shard].add(server)
-                self._outbox.send(Order(Between.COPY, shard, sequence=copy.sequence).tensor(), server, Tag.REQUEST)
-                copy.parcel().send(self._outbox, server, Tag.COPY)
+                header = ReplicatedHeader(ServerKind.COPY, shard, sequence=copy.sequence)
+                self._outbox.send(header.tensor(), server, Tag.REQUEST)
+                copy.export().send(self._outbox, server, Tag.COPY)
                 if shard == FIRST:
-                    self._tell().send(self._outbox, server, Tag.ACCOUNT)
+                    self._export_leader_state().send(self._outbox, server, Tag.LEADER_STATE)
 
-    def _apply(self, copy: ShardCopy, order: Order, pushed: Pushed) -> None:
-        x = torch.empty_like(copy.weights)  # not the message itself: others are to get that as it came
+    def _apply(self, copy: ShardCopy, header: ReplicatedHeader, pushed: Pushed) -> None:
+        x = torch.empty_like(copy.weights)  # the message itself must reach the backups unchanged
         pushed.decode(x, copy.weights, self._codec)
         if pushed.cuts:
             self._charge(pushed.effort)
-        copy.apply(x, order.version, order.worker, order.number, order.epoch)
+        copy.apply(x, header.version, header.worker, header.number, header.epoch)
         self._charge(len(x))
 
-    def _new(self, shard: int) -> ShardCopy:
+    def _build_copy(self, shard: int) -> ShardCopy:
         return ShardCopy(self._shards.pieces[shard], self._weights, self._update)
-
-
-class Backups:
-    """Of one shard. At first each of `servers` has what the primary has."""
-
-    def __init__(self, servers: Iterable[int] = ()) -> None:
-        self._kept = dict.fromkeys(servers, 0)  # up to which entry
-        self._promised = deque[tuple[int, int, int]]()  # after which entry, to which rank, with which tag
-
-    def __contains__(self, server: int) -> bool:
-        """Whether it was given the shard."""
-        return server in self._kept
-
-    def add(self, server: int) -> None:
-        """It was sent the shard, and has not said that it has it."""
-        self._kept[server] = -1
-
-    def keeps(self, server: int, sequence: int) -> None:
-        """It has all up to that entry."""
-        if server in self._kept:
-            self._kept[server] = max(self._kept[server], sequence)
-
-    def lose(self, ranks: Iterable[int]) -> None:
-        """They are dead: nobody waits for them, and they for nothing."""
-        gone = set(ranks)
-        self._kept = {server: kept for server, kept in self._kept.items() if server not in gone}
-        self._promised = deque(promise for promise in self._promised if promise[1] not in gone)
-
-    def promise(self, sequence: int, rank: int, tag: int) -> None:
-        """Answer `rank` when all holders have that entry."""
-        self._promised.append((sequence, rank, tag))
-
-    def safe(self, last: int) -> int:
-        """Up to which entry all holders have the shard, if `last` is the latest one."""
-        return min(self._kept.values(), default=last)
-
-    @property
-    def owes(self) -> bool:
-        """Whether somebody waits."""
-        return bool(self._promised)
-
-    def due(self) -> Iterator[tuple[int, int]]:
-        """Who is to be answered now, with which tag."""
-        while self._promised and self._promised[0][0] <= self.safe(self._promised[0][0]):
-            _, rank, tag = self._promised.popleft()
-            yield rank, tag
