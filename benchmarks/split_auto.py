@@ -17,13 +17,13 @@ from typing import Any
 
 import torch
 
+from anabranch import Epoch
 from anabranch.data import Dataset, Examples
 from anabranch.simulation.cluster import load_cluster
 from anabranch.simulation.planner import Job, Way, candidates, choose
 from anabranch.simulation.replica import outline
-from anabranch.simulation.stage import make_stage
-from anabranch.simulation.timing import Timing, timed_tasks
-from anabranch.strategies import EpochReport
+from anabranch.simulation.stage import ClusterBackend, make_stage
+from anabranch.simulation.timing import TimingTrainer
 from anabranch.training.config.parallel import ParallelOptions
 from anabranch.training.config.schema import Config, ModelOptions, TrainingOptions
 from anabranch.training.progress import Silence
@@ -113,7 +113,7 @@ def update_seconds(network: str, job: Job, way: Way) -> float:
     run = resolve(config, dataset(job.width, outputs, STEPS * job.batch), 1, Silence())
     stage = make_stage(run, job.cluster, job.per_node)
     clock = Clock()
-    stage.world().run(Timing(run, timed_tasks(run, stage.loads), stage, clock).run)
+    TimingTrainer(run, backend=ClusterBackend(stage), display=clock).train()
     first, second = clock.ends
     return (second - first) / STEPS
 
@@ -124,9 +124,9 @@ class Clock(Silence):
     def __init__(self) -> None:
         self.ends: list[float] = []
 
-    def on_epoch(self, report: EpochReport) -> None:
+    def on_epoch(self, epoch: Epoch) -> None:
         """An epoch has ended; its "error" is the time."""
-        self.ends.append(report.error)
+        self.ends.append(epoch.error)
 
 
 def dataset(width: int, classes: int, count: int) -> Dataset:

@@ -15,7 +15,6 @@ if TYPE_CHECKING:
     from anabranch.api.loop import simulated as simulated
     from anabranch.api.loop import task as task
     from anabranch.api.predictor import Predictor as Predictor
-    from anabranch.api.result import Epoch as Epoch
     from anabranch.api.result import Fit as Fit
     from anabranch.api.spread.interface import Spread as Spread
     from anabranch.api.spread.interface import spread as spread
@@ -56,6 +55,9 @@ if TYPE_CHECKING:
     from anabranch.strategies import Strategy as Strategy
     from anabranch.strategies import StreamingDiLoCo as StreamingDiLoCo
     from anabranch.strategies import Task as Task
+    from anabranch.training.callback import Callback as Callback
+    from anabranch.training.callback import Epoch as Epoch
+    from anabranch.training.callback import TaskInfo as TaskInfo
     from anabranch.types import Batch as Batch
     from anabranch.types import Step as Step
 
@@ -68,7 +70,8 @@ _STRATEGIES = (
 )
 _PUBLIC = {
     "fit": "anabranch.api.fit",
-    **dict.fromkeys(("Epoch", "Fit"), "anabranch.api.result"),
+    "Fit": "anabranch.api.result",
+    **dict.fromkeys(("Callback", "Epoch", "TaskInfo"), "anabranch.training.callback"),
     **dict.fromkeys(("Spread", "spread"), "anabranch.api.spread.interface"),
     **dict.fromkeys(("mpi", "simulated", "task"), "anabranch.api.loop"),
     **dict.fromkeys(

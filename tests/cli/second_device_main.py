@@ -16,7 +16,6 @@ from anabranch.models import RBM, mlp
 from anabranch.objectives import back_propagation
 from anabranch.objectives.layerwise import contrastive_divergence, denoising
 from anabranch.optim import Rule
-from anabranch.training.backend import drive
 from anabranch.training.config.schema import Config, Device
 from anabranch.training.config.tables import updated
 from anabranch.training.data import load_data
@@ -26,6 +25,7 @@ from anabranch.training.placed import placed
 from anabranch.training.progress import Silence
 from anabranch.training.resolve import resolve
 from anabranch.training.run import UserObjects
+from anabranch.training.trainer import Trainer
 from anabranch.training.world import with_world
 
 NETWORK: dict[str, Any] = {"model": {"model": "mlp:16-8-3"}}
@@ -60,7 +60,7 @@ def trained(options: dict[str, Any], device: str, data: str, folder: RunFolder) 
     config = replace(config, training=replace(config.training, device=cast(Device, device)))
     run = resolve(config, load_data(config, Silence()), 1, Silence())
     folder.create(run.config)
-    summary = drive(run, folder, Silence())
+    summary = Trainer(run, folder=folder).train()
     return [*(task["error"] for task in summary["tasks"]), summary["test_error"]]
 
 
@@ -104,7 +104,7 @@ def fit_tokens(device: str) -> dict[str, float | None]:
     config = with_world(updated(Config(), {"model": {"model": "python:Tokens"}, "training": {"epochs": 1}}, "a test"))
     config = replace(config, training=replace(config.training, device=cast(Device, device)))
     objects = UserObjects(lambda *_: module, metrics={"accuracy": lambda x, y: (x.argmax(1) == y).double().mean()})
-    return dict(drive(resolve(config, dataset, 1, Silence(), objects), None, Silence())["metrics"])
+    return dict(Trainer(resolve(config, dataset, 1, Silence(), objects)).train()["metrics"])
 
 
 def main(library: str, data: str, out: str) -> None:

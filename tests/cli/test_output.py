@@ -28,9 +28,8 @@ from rich.console import Console
 from safetensors import safe_open
 from safetensors.torch import load_file
 
-from anabranch import __version__
+from anabranch import Epoch, TaskInfo, __version__
 from anabranch.cli.main import main
-from anabranch.strategies import EpochReport
 from anabranch.training.progress import Bars, Plain
 from anabranch.training.summary import weights_sha256
 from anabranch.types import Step
@@ -218,7 +217,7 @@ def test_lines_of_long_runs_come_now_and_then(capsys: Captured, monkeypatch: pyt
     now = 0.0
     monkeypatch.setattr("anabranch.training.progress.time.monotonic", lambda: now)
     plain = Plain(Console())
-    plain.start("layer 1", 20, 5, 0)
+    plain.on_task_begin(TaskInfo("layer 1", 20, 5))
     for epoch in range(20):
         now += 1.0
         plain.on_epoch(_report(epoch, last=epoch == 19))
@@ -228,19 +227,21 @@ def test_lines_of_long_runs_come_now_and_then(capsys: Captured, monkeypatch: pyt
     assert lines[-1] == "layer 1: epoch 20/20, loss 0.5, 100 samples/s, done"
 
 
-def _report(epoch: int, *, last: bool = False, task: str = "layer 1") -> EpochReport:
-    return EpochReport(task, epoch, 0.5, 0.5, 100, 5 * (epoch + 1), 0.1, last)
+def _report(epoch: int, *, last: bool = False, task: str = "layer 1") -> Epoch:
+    return Epoch(task, epoch + 1, "loss", 0.5, 0.5, 100, 0.1, 0.0, steps=5 * (epoch + 1), last=last)
 
 
 @pytest.mark.parametrize("width", [60, 80, 120])
 def test_bars_fit_the_terminal(width: int, capsys: Captured) -> None:
     bars = Bars(Console(force_terminal=True, width=width))
     for name in ("layer 1 (784-2000)", "fine-tuning"):
-        bars.start(name, 50, 5, 0)
+        bars.on_task_begin(TaskInfo(name, 50, 5))
         for epoch in range(12):
             for index in range(5):
-                bars.on_step(Step(5 * epoch + index, epoch, 0.5, 20))
-            bars.on_epoch(EpochReport(name, epoch, 123.456, 0.5, 60000, 5 * epoch + 5, 0.1, epoch == 11))
+                bars.on_step(name, Step(5 * epoch + index, epoch, 0.5, 20))
+            bars.on_epoch(
+                Epoch(name, epoch + 1, "loss", 123.456, 0.5, 60000, 0.1, 0.0, steps=5 * epoch + 5, last=epoch == 11)
+            )
         bars.say("a line between")
     bars.close()
     lines = _lines(capsys.readouterr().out)

@@ -268,7 +268,7 @@ def test_ctrl_c_while_only_time_is_asked_for(tmp_path: Path, monkeypatch: pytest
     def interrupted(*_: object) -> None:
         raise KeyboardInterrupt
 
-    monkeypatch.setattr("anabranch.simulation.timing.Timing.run", interrupted)
+    monkeypatch.setattr("anabranch.simulation.timing.TimingTrainer._train_rank", interrupted)
     common = ["simulate", "--data", write_data(tmp_path), *TINY, "--out", str(tmp_path / "sweep"), "--workers", "2"]
     assert sentence(capsys, 130, *common, "--timing-only") == (
         "stopped; a run for its time alone keeps nothing: start it again."

@@ -8,8 +8,8 @@ import torch
 
 from anabranch.data import Dataset, Examples
 from anabranch.simulation.cluster import load_cluster
-from anabranch.simulation.stage import make_stage
-from anabranch.simulation.timing import Timing, timed_tasks
+from anabranch.simulation.stage import ClusterBackend, make_stage
+from anabranch.simulation.timing import TimingTrainer
 from anabranch.training.config.schema import Config
 from anabranch.training.config.tables import PRESETS, updated
 from anabranch.training.progress import Silence
@@ -34,8 +34,7 @@ def seconds_of_the_paper(workers: int, images: Dataset) -> float:
     }
     run = resolve(updated(updated(Config(), PRESETS["degrazia"], ""), tables, ""), images, 1, Silence())
     stage = make_stage(run, load_cluster("padova-2012"), None)
-    timing = Timing(run, timed_tasks(run, stage.loads), stage, Silence())
-    done = stage.world().run(timing.run)[0]
+    done = TimingTrainer(run, backend=ClusterBackend(stage)).train()["tasks"]
     return EPOCHS * float(sum(task["virtual_seconds"] for task in done))
 
 

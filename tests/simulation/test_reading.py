@@ -11,14 +11,14 @@ from anabranch.data import Dataset, Examples
 from anabranch.seeding import generator
 from anabranch.simulation.cluster import AugmentationSpeed, Cluster, Link, Network, Nodes, Speed
 from anabranch.simulation.rows import timing_row
-from anabranch.simulation.stage import make_stage, unpriced
-from anabranch.training.backend import drive
+from anabranch.simulation.stage import ClusterBackend, make_stage, unpriced
 from anabranch.training.config.schema import Config
 from anabranch.training.config.tables import updated
 from anabranch.training.folder import RunFolder
 from anabranch.training.progress import Silence
 from anabranch.training.resolve import resolve
 from anabranch.training.run import ResolvedRun
+from anabranch.training.trainer import Trainer
 
 BATCH, STEPS, EPOCHS = 4, 5, 2
 CLUSTER = Cluster(
@@ -54,9 +54,9 @@ def learnt(run: ResolvedRun, folder: Path, cluster: Cluster = CLUSTER) -> tuple[
     """Its weights, and the ranks' time."""
     stage, place = make_stage(run, cluster, None), RunFolder(folder)
     place.create(run.config)
-    world = stage.world()
-    summary = drive(run, place, Silence(), world, staged=stage.staged, read=stage.read)
-    return summary["weights_sha256"], world.ledger.accounts()
+    backend = ClusterBackend(stage)
+    summary = Trainer(run, backend, place).train()
+    return summary["weights_sha256"], backend.ledger.accounts()
 
 
 def test_a_worker_that_augments_takes_twice_as_long(tmp_path: Path) -> None:

@@ -12,15 +12,15 @@ from anabranch.data import Dataset, Examples
 from anabranch.errors import PeerLost, UsageError
 from anabranch.seeding import generator
 from anabranch.simulation.cluster import AugmentationSpeed, Cluster, Failure, Link, Network, Nodes, Speed, Straggling
-from anabranch.simulation.stage import Stage, make_stage
-from anabranch.simulation.timing import Lengths, Timing, timed_tasks
-from anabranch.training.backend import drive
+from anabranch.simulation.stage import ClusterBackend, Stage, make_stage
+from anabranch.simulation.timing import Lengths, TimingTrainer, check_timing_only
 from anabranch.training.config.schema import Config
 from anabranch.training.config.tables import updated
 from anabranch.training.folder import RunFolder
 from anabranch.training.progress import Silence
 from anabranch.training.resolve import resolve
 from anabranch.training.run import ResolvedRun
+from anabranch.training.trainer import Trainer
 from anabranch.types import Batch
 
 CLUSTER = Cluster(
@@ -64,18 +64,16 @@ def resolved(
 
 
 def timed(run: ResolvedRun, cluster: Cluster = CLUSTER) -> tuple[list[dict[str, Any]], list[Account]]:
-    stage = make_stage(run, cluster, None)
-    world = stage.world()
-    results = world.run(Timing(run, timed_tasks(run, stage.loads), stage, Silence()).run)
-    return results[0], world.ledger.accounts()
+    backend = ClusterBackend(make_stage(run, cluster, None))
+    return TimingTrainer(run, backend=backend).train()["tasks"], backend.ledger.accounts()
 
 
 def learnt(run: ResolvedRun, folder: Path, cluster: Cluster = CLUSTER) -> tuple[list[dict[str, Any]], list[Account]]:
     stage = make_stage(run, cluster, None)
-    place, world = RunFolder(folder), stage.world()
+    place, backend = RunFolder(folder), ClusterBackend(stage)
     place.create(run.config)
-    summary = drive(run, place, Silence(), world, staged=stage.staged, read=stage.read)
-    return summary["tasks"], world.ledger.accounts()
+    summary = Trainer(run, backend, place).train()
+    return summary["tasks"], backend.ledger.accounts()
 
 
 def test_what_needs_one_memory_needs_one_node() -> None:
@@ -250,7 +248,7 @@ def test_convergence_needs_the_mathematics() -> None:
     run = resolved(2, stop="convergence")
     stage: Stage = make_stage(run, CLUSTER, None)
     with pytest.raises(UsageError, match="timing alone cannot know when training converges: use --stop epochs"):
-        timed_tasks(run, stage.loads)
+        TimingTrainer(run, backend=ClusterBackend(stage))
 
 
 def test_line_searches_need_the_mathematics() -> None:
@@ -258,13 +256,13 @@ def test_line_searches_need_the_mathematics() -> None:
     with pytest.raises(
         UsageError, match="timing alone cannot know how long --strategy sandblaster searches along a line"
     ):
-        timed_tasks(run, make_stage(run, CLUSTER, None).loads)
+        check_timing_only(run)
 
 
 def test_patience_needs_the_mathematics() -> None:
     run = resolved(2, "mlp:16-8-3", patience=2)
     with pytest.raises(UsageError, match="timing alone knows no loss: leave out --patience, or --timing-only"):
-        timed_tasks(run, make_stage(run, CLUSTER, None).loads)
+        check_timing_only(run)
 
 
 def test_examples_without_content() -> None:

@@ -1,13 +1,16 @@
 """What counts as the seconds of a task, by a clock that the test moves."""
 
+from types import SimpleNamespace
+
 import pytest
 
 from anabranch.comm.simulated import SimulatedWorld
 from anabranch.strategies import Allreduce, Downpour, EpochReport, Hogwild, Hosting
 from anabranch.training import journal as module
+from anabranch.training.callback import Callback
+from anabranch.training.checkpoint import CheckpointManager
 from anabranch.training.journal import RunJournal
-from anabranch.training.progress import Silence
-from anabranch.training.trainer import _pausing
+from anabranch.training.trainer import _paused_fraction
 from anabranch.utils.signals import StopFlag
 
 
@@ -31,18 +34,18 @@ def test_measuring_the_test_error_does_not_count(
     """Three epochs of 3 s, and 7 s for each measurement; the last is no longer waited for."""
     clock = Clock()
     monkeypatch.setattr(module, "time", clock)
-    journal = RunJournal(None, 0, dict, display=Silence(), flag=StopFlag(), checkpoint_seconds=60.0)
-    journal.pausing = pausing
+    journal = RunJournal(SimpleNamespace(rank=0), CheckpointManager(None, 0, dict, 60.0), StopFlag())
 
-    def measured() -> float:
-        clock.now += 7.0
-        return 0.5
+    class SlowEvaluation(Callback):
+        def evaluate(self, epoch):
+            clock.now += 7.0
+            return epoch
 
-    journal.test = lambda _: {"test_error": measured()}
     journal.begin("training", 3, 1, 0)
-    for epoch in range(3):
-        clock.now += 3.0
-        journal.on_epoch(report(epoch))
+    with journal.evaluating(SlowEvaluation(), pausing):
+        for epoch in range(3):
+            clock.now += 3.0
+            journal.on_epoch(report(epoch))
     journal.end()
     assert journal.finished[0]["seconds"] == seconds
 
@@ -53,8 +56,8 @@ def test_workers_in_windows_go_on_meanwhile() -> None:
     class Ranks:
         size = 4
 
-    assert _pausing(Downpour(), Ranks()) == 0.25  # type: ignore[arg-type]
-    assert _pausing(Hogwild(), Ranks()) == 0.25  # type: ignore[arg-type]
-    assert _pausing(Downpour(hosting=Hosting("ranks", 1)), Ranks()) == 1.0  # type: ignore[arg-type]
-    assert _pausing(Allreduce(), Ranks()) == 1.0  # type: ignore[arg-type]
-    assert SimulatedWorld(4).run(lambda comm: _pausing(Downpour(), comm)) == [1.0] * 4
+    assert _paused_fraction(Downpour(), Ranks()) == 0.25  # type: ignore[arg-type]
+    assert _paused_fraction(Hogwild(), Ranks()) == 0.25  # type: ignore[arg-type]
+    assert _paused_fraction(Downpour(hosting=Hosting("ranks", 1)), Ranks()) == 1.0  # type: ignore[arg-type]
+    assert _paused_fraction(Allreduce(), Ranks()) == 1.0  # type: ignore[arg-type]
+    assert SimulatedWorld(4).run(lambda comm: _paused_fraction(Downpour(), comm)) == [1.0] * 4

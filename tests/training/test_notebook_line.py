@@ -5,7 +5,7 @@ from unittest.mock import Mock, patch
 
 from rich.console import Console
 
-from anabranch.strategies import EpochReport
+from anabranch import Epoch, TaskInfo
 from anabranch.training import progress
 from anabranch.training.progress import Rewritten, make_display
 
@@ -25,9 +25,9 @@ def test_epochs_share_a_line() -> None:
     stream, clock = io.StringIO(), Mock(side_effect=range(1000))
     with patch.object(progress.time, "monotonic", clock):
         display = Rewritten(Console(file=stream, force_jupyter=False, width=200))
-        display.start("training", 12, 5, 0)
+        display.on_task_begin(TaskInfo("training", 12, 5))
         for epoch in range(12):
-            display.on_epoch(EpochReport("training", epoch, 0.5, 0.5, 10, 5, 0.1, epoch == 11, "loss"))
+            display.on_epoch(Epoch("training", epoch + 1, "loss", 0.5, 0.5, 10, 0.1, 0.0, steps=5, last=epoch == 11))
         display.say("done")
         display.close()
     first, second, *rest = as_seen(stream.getvalue())

@@ -8,13 +8,13 @@ import torch
 from anabranch.comm import SimulatedCommunicator, SimulatedWorld
 from anabranch.data import Dataset, Examples
 from anabranch.errors import DataError, UsageError
-from anabranch.training.backend import set_up
 from anabranch.training.config.schema import Config
 from anabranch.training.config.tables import updated
 from anabranch.training.folder import RunFolder
 from anabranch.training.progress import Silence
 from anabranch.training.resolve import resolve
 from anabranch.training.run import ResolvedRun
+from anabranch.training.setup import set_up
 from anabranch.training.world import agreed
 
 

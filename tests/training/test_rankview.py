@@ -7,7 +7,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from rich.console import Console
 
-from anabranch.strategies import EpochReport, Throughput
+from anabranch import Epoch, TaskInfo
+from anabranch.strategies import Throughput
 from anabranch.training.progress import LISTED, Bars, Plain, rank_lines
 
 
@@ -52,9 +53,10 @@ def test_it_is_never_wider_or_longer(rows: list[tuple[int, float, float | None]]
 @pytest.mark.parametrize("kind", [Plain, Bars])
 def test_it_stands_below_the_epoch(kind: type[Plain] | type[Bars], capsys: pytest.CaptureFixture[str]) -> None:
     display = kind(Console(force_terminal=kind is Bars, width=80))
-    display.start("training", 1, 5, 0)
-    display.on_ranks([Throughput(rank, 100 + rank, 1.0, 0.5) for rank in range(40)])
-    display.on_epoch(EpochReport("training", 0, 0.5, 0.5, 100, 5, 0.1, last=True))
+    display.verbose = True
+    display.on_task_begin(TaskInfo("training", 1, 5))
+    workers = tuple(Throughput(rank, 100 + rank, 1.0, 0.5) for rank in range(40))
+    display.on_epoch(Epoch("training", 1, "loss", 0.5, 0.5, 100, 0.1, 0.0, steps=5, last=True, workers=workers))
     display.close()
     said = re.sub(r"\x1b\[[0-9;?]*[A-Za-z]", "", capsys.readouterr().out)
     lines = [line for part in said.splitlines() for line in part.split("\r")]

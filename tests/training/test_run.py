@@ -12,7 +12,6 @@ from anabranch.errors import UsageError
 from anabranch.models import DBN
 from anabranch.seeding import generator
 from anabranch.strategies import Averaging, Hosting, Sandblaster, Task
-from anabranch.training.backend import drive
 from anabranch.training.config.schema import Config
 from anabranch.training.config.tables import updated
 from anabranch.training.pretrain import Pretraining
@@ -20,6 +19,7 @@ from anabranch.training.progress import Silence
 from anabranch.training.resolve import resolve
 from anabranch.training.run import ResolvedRun
 from anabranch.training.supervise import Supervision
+from anabranch.training.trainer import Trainer
 from anabranch.types import Step
 
 
@@ -101,5 +101,5 @@ def test_each_rank_has_a_strategy_object_of_its_own() -> None:
     run = resolved(
         model={"model": "mlp:6-3"}, training={"epochs": 1}, parallel={"workers": 3, "strategy": f"{__name__}:Counting"}
     )
-    assert drive(run, None, Silence())["examples"] == 90
-    assert drive(run, None, Silence())["examples"] == 90
+    assert Trainer(run).train()["examples"] == 90
+    assert Trainer(run).train()["examples"] == 90

@@ -9,7 +9,7 @@ from torch import nn
 
 from anabranch.api.inputs import FitInputs, as_cluster, as_config
 from anabranch.api.interruption import InterruptedFlag
-from anabranch.api.result import Epoch, Fit, History
+from anabranch.api.result import Fit
 from anabranch.api.session import fitted
 from anabranch.api.strategy import StrategyLike, describe_strategy
 from anabranch.data import Scale, Source
@@ -24,6 +24,7 @@ from anabranch.objectives import Loss
 from anabranch.objectives.evaluation.measures import Metric
 from anabranch.optim import Decay, RuleName, Schedule
 from anabranch.simulation.cluster import Cluster
+from anabranch.training.callback import Callback, Epoch, collect_callbacks
 from anabranch.training.config.model import PROGRAM
 from anabranch.training.config.schema import GROUP_OF, Arithmetic, BiasStart, Device, Kept, Steps, World
 from anabranch.utils.formatting import cell
@@ -99,6 +100,7 @@ def fit(
     resume: bool = False,
     progress: bool = True,
     on_epoch: Callable[[Epoch], object] | None = None,
+    callbacks: Callback | Sequence[Callback] | None = None,
 ) -> Fit:
     """Train `model` on `data`, spread over workers; with the same options, the bits of `anabranch train`.
 
@@ -205,6 +207,7 @@ def fit(
         progress: whether to show the course.
         on_epoch: told of every epoch, on rank 0, where the module has the weights of that epoch. If it returns
             True, training ends there, on all ranks; of a DBN, that of the layer.
+        callbacks: Instances of `anabranch.Callback`, which are called on rank 0 after `on_epoch`.
 
     Returns:
         The trained model, its epochs, and what each worker did; on MPI the same on every rank.
@@ -232,9 +235,10 @@ def fit(
         class_weight=class_weight if isinstance(class_weight, Mapping) else None,
     )
     options = _storable_options(options, given)
+    observers = collect_callbacks(callbacks, on_epoch)
     with speaking_python(), default_modes(device):
         config = as_config(given, options | describe_strategy(strategy, options))
-        return fitted(config, given, as_cluster(cluster), History(on_epoch), resume=resume, progress=progress)
+        return fitted(config, given, as_cluster(cluster), observers, resume=resume, progress=progress)
 
 
 def _storable_options(arguments: dict[str, Any], given: FitInputs) -> dict[str, Any]:

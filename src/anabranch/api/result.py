@@ -1,22 +1,21 @@
 """What `fit` returns: how it is put together while a run goes on, and shown."""
 
 import dataclasses
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from html import escape
 from typing import Any
 
-import numpy as np
-from torch import Tensor, nn
+from torch import nn
 
 from anabranch.api.density import Density
 from anabranch.api.interruption import InterruptedFlag
 from anabranch.api.predictor import Predictor
 from anabranch.data.tensors import Array
 from anabranch.errors import UsageError
-from anabranch.strategies import EpochReport, Throughput
+from anabranch.strategies import Throughput
+from anabranch.training.callback import Callback, Epoch
 from anabranch.training.summary import answer
-from anabranch.types import Step
 from anabranch.utils.formatting import counted
 
 _WIDTH, _HEIGHT, _MARGIN = 360, 120, 6
@@ -30,37 +29,6 @@ _PAGE = (
     '<div style="max-width: 60em"><div>{text}</div><figure style="margin: 0.5em 0">{curve}'
     "<figcaption><small>{caption}</small></figcaption></figure></div>"
 )
-
-
-@dataclass(frozen=True)
-class Epoch:
-    """One epoch of one task, as all workers have agreed on it.
-
-    Attributes:
-        task: "training"; or a layer of a deep belief network, or "fine-tuning".
-        number: from 1.
-        quantity: what the error is: "loss", "reconstruction error".
-        error: what the stopping criterion watches.
-        loss: mean training loss over its examples.
-        examples: that all workers used.
-        learning_rate: in force; None of a strategy without an update rule.
-        seconds: of wall-clock time since the task began.
-        test_error: a fraction; None where it was not measured.
-        metrics: those that were given to `fit`, where they were measured; None of one that is no number.
-        figures: what the strategy itself tells of its epochs, by names.
-    """
-
-    task: str
-    number: int
-    quantity: str
-    error: float
-    loss: float
-    examples: int
-    learning_rate: float | None
-    seconds: float
-    test_error: float | None = None
-    metrics: Mapping[str, float | None] = field(default_factory=dict)
-    figures: Mapping[str, float] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
@@ -164,52 +132,18 @@ class Fit:
         return [epoch for epoch in self.epochs if epoch.task == self.epochs[-1].task]
 
 
-class History:
-    """Keeps the epochs and the ranks' accounts of a run: see `anabranch.training.record.Record`.
+class History(Callback):
+    """A callback that keeps the epochs of a run, and each rank's total throughput."""
 
-    Args:
-        on_epoch: told of each epoch, on rank 0; True ends the task with it.
-
-    Raises:
-        UsageError: it cannot be called.
-    """
-
-    def __init__(self, on_epoch: Callable[[Epoch], object] | None) -> None:
-        if on_epoch is not None and not callable(on_epoch):
-            raise UsageError(f"on_epoch is {on_epoch!r}: give a function of an Epoch.")
+    def __init__(self) -> None:
         self.epochs: list[Epoch] = []
         self.workers: dict[int, Throughput] = {}
-        self._on_epoch = on_epoch
 
-    def step(self, task: str, step: Step) -> None:
-        """Steps are too many."""
-
-    def epoch(self, report: EpochReport, seconds: float, more: dict[str, Any], ranks: Sequence[Throughput]) -> object:
-        """Keep it; what `on_epoch` says of it."""
-        epoch = Epoch(
-            report.task,
-            report.epoch + 1,
-            report.quantity,
-            report.error,
-            report.loss,
-            report.examples,
-            report.learning_rate,
-            seconds,
-            more.get("test_error"),
-            more.get("metrics", {}),
-            report.figures,
-        )
-        self.epochs.append(epoch)
-        for one in ranks:
-            self.workers[one.rank] = _sum(self.workers.get(one.rank), one)
-        said = None if self._on_epoch is None else self._on_epoch(epoch)
-        return isinstance(said, bool | np.bool_ | Tensor) and bool(said)  # a number is what a log's write returns
-
-    def traffic(self, task: str, traffic: dict[str, Any]) -> None:
-        """It is in the summary."""
-
-    def flush(self) -> None:
-        """Nothing waits."""
+    def on_epoch(self, epoch: Epoch) -> None:
+        """Keep the epoch, and add its throughput to each rank's total."""
+        self.epochs.append(dataclasses.replace(epoch, workers=()))
+        for worker in epoch.workers:
+            self.workers[worker.rank] = _sum(self.workers.get(worker.rank), worker)
 
     def as_json(self) -> dict[str, Any]:
         """For the other ranks."""
@@ -227,7 +161,7 @@ def fit_of(
     virtual: float | None = None,
 ) -> Fit:
     """From what `History.as_json` gave."""
-    epochs = tuple(Epoch(**epoch) for epoch in history["epochs"])
+    epochs = tuple(Epoch(**epoch | {"workers": ()}) for epoch in history["epochs"])
     return Fit(
         model, epochs, tuple(Throughput(**one) for one in history["workers"]), summary, virtual, predictor=predictor
     )

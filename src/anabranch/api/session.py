@@ -1,6 +1,7 @@
 """What `fit` adds to a run: the program's own module, its Ctrl-C, and the same result on every rank."""
 
 import json
+from collections.abc import Sequence
 from contextlib import nullcontext
 from dataclasses import replace
 from functools import cache
@@ -26,14 +27,17 @@ from anabranch.errors import UsageError
 from anabranch.models import DBN
 from anabranch.objectives.sharing import share_module_tensors
 from anabranch.simulation.cluster import Cluster
-from anabranch.simulation.stage import Stage, make_stage, unpriced
-from anabranch.training.backend import drive, set_up
+from anabranch.simulation.stage import ClusterBackend, Stage, make_stage, unpriced
+from anabranch.training.backend import make_backend
+from anabranch.training.callback import Callback
 from anabranch.training.checkpoint import load_world
 from anabranch.training.config.schema import Config
 from anabranch.training.device import using_device, with_device
 from anabranch.training.folder import RunFolder
 from anabranch.training.progress import Display, Silence, make_display
 from anabranch.training.run import ResolvedRun
+from anabranch.training.setup import set_up
+from anabranch.training.trainer import Trainer
 from anabranch.training.world import check_same_options, check_started, joins_nobody, own_cores, with_world
 from anabranch.utils import gpus
 from anabranch.utils.cores import using_threads
@@ -46,10 +50,17 @@ from anabranch.utils.launch_info import (
     torch_ranks,
 )
 from anabranch.utils.notices import notice
+from anabranch.utils.status import printing_status
 
 
 def fitted(
-    config: Config, given: FitInputs, cluster: Cluster | None, history: History, *, resume: bool, progress: bool
+    config: Config,
+    given: FitInputs,
+    cluster: Cluster | None,
+    callbacks: Sequence[Callback],
+    *,
+    resume: bool,
+    progress: bool,
 ) -> Fit:
     """Train what was `given`; on ranks that are processes every one calls it, and all get the same.
 
@@ -70,7 +81,7 @@ def fitted(
         if cluster is not None and world in PROCESSES:
             raise UsageError(f"a cluster is simulated, world {world} is not: leave one of them out.")
         with joined(world) if world in PROCESSES else nullcontext() as comm:
-            return _fitted_on(comm, config, given, cluster, history, resume=resume, progress=progress)
+            return _fitted_on(comm, config, given, cluster, callbacks, resume=resume, progress=progress)
 
 
 def _simulates(config: Config, cluster: Cluster | None) -> bool:
@@ -91,7 +102,7 @@ def _fitted_on(
     config: Config,
     given: FitInputs,
     cluster: Cluster | None,
-    history: History,
+    callbacks: Sequence[Callback],
     *,
     resume: bool,
     progress: bool,
@@ -112,7 +123,9 @@ def _fitted_on(
             display.say(missing)
         return run_folder(run.config, cluster, resume=resume)
 
-    with using_threads(), given.in_training(config):  # resolving sets the run's own
+    # Without a display, the status lines of rank 0 go to the program's log handlers.
+    status = printing_status(display.say) if progress or (comm and comm.rank) else nullcontext()
+    with status, using_threads(), given.in_training(config):  # resolving sets the run's own threads
         pooled = None
         if comm and any(gather_all(comm, given.partitioned)):
             check_same_options(config, comm)
@@ -122,7 +135,7 @@ def _fitted_on(
             return resolved(decided, given, *(pooled or loaded(decided, given, display)), cores, display)
 
         run, folder = set_up(config, comm, display, resolve, folder_of)
-        return _trained(run, folder, display, comm, stage_of(run), given, history)
+        return _trained(run, folder, display, comm, stage_of(run), given, callbacks)
 
 
 def _check_no_inference_tensors(module: nn.Module) -> None:
@@ -141,7 +154,7 @@ def _trained(
     comm: Communicator | None,
     stage: Stage | None,
     given: FitInputs,
-    history: History,
+    callbacks: Sequence[Callback],
 ) -> Fit:
     ended: list[tuple[nn.Module, Any, Any]] = []
     first = carried_by(comm.rank, comm.size, run.ranks).start if comm else 0
@@ -155,18 +168,15 @@ def _trained(
         if (comm and comm.size == run.ranks) or living.rank == first:
             ended.append((trained_model(given.model, model, network), epochs, summary))
 
-    run = replace(run, parts=replace(run.parts, records=[history], finished=finished, first_rank=first))
-    if comm:
-        drive(run, folder, display, comm)
-        return fit_of(*ended[0], _predictor(ended[0][0], run))
-    with nullcontext() if folder else catching_ctrl_c() as stop:
+    history = History()
+    run = replace(run, parts=replace(run.parts, finished=finished, first_rank=first))
+    cluster = stage and ClusterBackend(stage, start=load_world(folder.checkpoints) if folder else [])
+    with nullcontext() if folder or comm else catching_ctrl_c() as stop:
         run = until_interrupted(run, stop) if stop else run
-        if stage is None:
-            summary, virtual = drive(run, folder, display), None
-        else:
-            world = stage.world(start=load_world(folder.checkpoints) if folder else [])
-            summary = drive(run, folder, display, world, staged=stage.staged, read=stage.read)
-            virtual = max(account.clock for account in world.ledger.accounts())
+        summary = Trainer(run, cluster or make_backend(comm), folder, display, [history, *callbacks]).train()
+    if comm:
+        return fit_of(*ended[0], _predictor(ended[0][0], run))
+    virtual = max(account.clock for account in cluster.ledger.accounts()) if cluster else None
     trained = fit_of(*ended[0][:2], summary, _predictor(ended[0][0], run), virtual)
     return replace(trained, interrupted=bool(stop and stop.signal_number))
 

@@ -34,7 +34,7 @@ from anabranch.simulation.sweep import (
     traced_count,
     unused_network,
 )
-from anabranch.simulation.timing import timed_tasks
+from anabranch.simulation.timing import check_timing_only
 from anabranch.simulation.trace import write_trace
 from anabranch.training.config.checks import check_before_launch
 from anabranch.training.config.schema import TERMS, Config
@@ -150,7 +150,7 @@ def _stages(
         config = config.changed(dtype=run.numerics.precision)  # decided once: the runs must not differ in it
         stage = make_stage(run, cluster, options.tasks_per_node)
         if options.timing_only:
-            timed_tasks(run, stage.loads)
+            check_timing_only(run)
         stages.append((run, stage))
     return stages
 

@@ -2,23 +2,24 @@
 
 import json
 import signal
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from anabranch.cli.train import run_folder
 from anabranch.comm.ledger import Ledger
 from anabranch.errors import CheckpointError, Interrupted, PeerLost
 from anabranch.simulation.rows import learning_row, seconds_to_target, timing_row
-from anabranch.simulation.stage import Stage
+from anabranch.simulation.stage import ClusterBackend, Stage
 from anabranch.simulation.sweep import FINISHED, Row
-from anabranch.simulation.timing import Timing, timed_tasks
-from anabranch.training.backend import drive, first_result
+from anabranch.simulation.timing import TimingTrainer
 from anabranch.training.checkpoint import load_world
 from anabranch.training.folder import RunFolder
 from anabranch.training.progress import Display, make_display
 from anabranch.training.run import ResolvedRun
+from anabranch.training.trainer import Trainer
 from anabranch.utils.files import write_json
 from anabranch.utils.formatting import counted, quoted
+from anabranch.utils.status import printing_status
 
 SPANS = 200_000  # of a time line: more than a viewer draws, and some tens of megabytes
 
@@ -39,17 +40,15 @@ def time_alone(run: ResolvedRun, stage: Stage, *, traced: bool, display: Display
     """
     display = display or make_display()
     display.say(f"{counted(stage.workers, 'simulated worker')}, timing only")
-    timing = Timing(run, timed_tasks(run, stage.loads), stage, display)
-    world = stage.world(spans=SPANS if traced else 0)
+    backend = ClusterBackend(stage, spans=SPANS if traced else 0)
+    trainer = TimingTrainer(replace(run, threads=1), backend=backend, display=display)
     try:
-        done, outcome = first_result(world.run(timing.run)), FINISHED
+        done, outcome = trainer.train()["tasks"], FINISHED
     except PeerLost as lost:
-        done, outcome = [], _broken_off(lost, world.ledger)
+        done, outcome = [], _broken_off(lost, backend.ledger)
     except KeyboardInterrupt as error:
         raise Interrupted(signal.SIGINT, "stopped; a run for its time alone keeps nothing: start it again.") from error
-    finally:
-        display.close()
-    return SweepResult(timing_row(stage, world.ledger.accounts(), done, outcome), world.ledger if traced else None)
+    return SweepResult(timing_row(stage, backend.ledger.accounts(), done, outcome), backend.ledger if traced else None)
 
 
 def learn(run: ResolvedRun, stage: Stage, folder: Path, *, traced: bool, target: float | None) -> SweepResult:
@@ -71,12 +70,13 @@ def learn(run: ResolvedRun, stage: Stage, folder: Path, *, traced: bool, target:
     if start and traced:
         display.say("no time line: this run goes on, and what was before is not known")
         traced = False
-    world = stage.world(spans=SPANS if traced else 0, start=start)
+    backend = ClusterBackend(stage, spans=SPANS if traced else 0, start=start)
     try:
-        summary = drive(run, place, display, world, staged=stage.staged, watched=target is not None, read=stage.read)
-        row = timing_row(stage, world.ledger.accounts(), summary["tasks"], FINISHED) | learning_row(summary)
+        with printing_status(display.say):
+            summary = Trainer(run, backend, place, display, test_each_epoch=target is not None).train()
+        row = timing_row(stage, backend.ledger.accounts(), summary["tasks"], FINISHED) | learning_row(summary)
     except PeerLost as lost:
-        row = timing_row(stage, world.ledger.accounts(), [], _broken_off(lost, world.ledger))
+        row = timing_row(stage, backend.ledger.accounts(), [], _broken_off(lost, backend.ledger))
     except Interrupted as error:
         where = f"{str(error).rstrip('.')} on {counted(stage.workers, 'worker')}"
         again = f"go on with the same command and --out {quoted(folder.parent)}"
@@ -84,7 +84,7 @@ def learn(run: ResolvedRun, stage: Stage, folder: Path, *, traced: bool, target:
     if target is not None:
         row["seconds_to_target"] = seconds_to_target(place.steps, target)
     write_json(result, row)
-    return SweepResult(row, world.ledger if traced else None)
+    return SweepResult(row, backend.ledger if traced else None)
 
 
 def _broken_off(lost: PeerLost, ledger: Ledger) -> str:

@@ -19,7 +19,7 @@ from anabranch.experiments.report.wanted import wanted
 from anabranch.simulation.automatic import agreed, decisions
 from anabranch.strategies.catalogue import find
 from anabranch.strategies.parameter_server.meeting import by_first
-from anabranch.training.backend import drive, set_up, survives
+from anabranch.training.backend import make_backend
 from anabranch.training.checkpoint import numbered
 from anabranch.training.config.schema import Config
 from anabranch.training.data import check_noted, load_data
@@ -29,7 +29,9 @@ from anabranch.training.folder import RunFolder, claimed_path, resumed_config, s
 from anabranch.training.progress import Display, Standby, make_display
 from anabranch.training.resolve import resolve
 from anabranch.training.run import ResolvedRun, living
+from anabranch.training.setup import set_up
 from anabranch.training.summary import answer, sentences
+from anabranch.training.trainer import Trainer, survives_failures
 from anabranch.training.whereabouts import check_there
 from anabranch.training.world import own_cores, with_world
 from anabranch.utils.formatting import quoted
@@ -48,6 +50,7 @@ from anabranch.utils.launch_info import (
 )
 from anabranch.utils.notices import notice
 from anabranch.utils.signals import how_to_stop
+from anabranch.utils.status import printing_status
 from anabranch.utils.watchdog import watched
 
 
@@ -260,13 +263,13 @@ def _run(config: Config, *, resume: bool, overwrite: bool, undecided: bool) -> i
         return _report(folder, finished, display) if leads else 0
     charted = wanted() and comm is None and run.model.layered and run.span == 1  # ranks would wait for the test
     try:
-        with saying_how_to_go_on(folder):
-            summary = drive(run, folder, display, comm, watched=charted)
+        with saying_how_to_go_on(folder), printing_status(display.say):
+            summary = Trainer(run, make_backend(comm), folder, display, test_each_epoch=charted).train()
     except Interrupted as error:
         if comm:
             error.agreed = not comm.failed()  # with dead ranks nobody can end by itself: MPI would wait for them
         raise
-    if comm and survives(run.config, comm):
+    if comm and survives_failures(run.config, comm):
         _end_with_the_living(comm, folder)
     code = _report(folder, summary, display) if summary else 0
     if comm and run.servers and comm.size == run.ranks:

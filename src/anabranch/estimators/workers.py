@@ -10,9 +10,8 @@ import torch
 from torch import Tensor, nn
 
 from anabranch.comm.base import Communicator, Feature
-from anabranch.comm.multiplexed import CarriedWorld, carried_by
+from anabranch.comm.multiplexed import carried_by
 from anabranch.comm.processes import PROCESSES, joined
-from anabranch.comm.simulated import SimulatedWorld
 from anabranch.comm.staging import reaching
 from anabranch.comm.tensors import gather_all, share_tensors
 from anabranch.data import Examples
@@ -23,11 +22,11 @@ from anabranch.estimators.inputs import rows_of
 from anabranch.estimators.parameters import RandomState, seed_of, whole
 from anabranch.objectives.numerics import Numerics
 from anabranch.strategies import Shard, Strategy
-from anabranch.training import backend
+from anabranch.training.backend import make_backend
 from anabranch.training.config.schema import Config, ParallelOptions, World
 from anabranch.training.device import using_device, with_products
 from anabranch.training.partitions import check_partitioned, check_uncarried, partition_sizes
-from anabranch.training.progress import Silence
+from anabranch.training.setup import share_products
 from anabranch.training.world import check_started, joins_nobody, own_cores, with_world
 from anabranch.utils.cores import useful_threads
 from anabranch.utils.launch_info import group_ranks, in_pool, on_its_own, started_ranks, torch_ranks
@@ -139,12 +138,12 @@ class Workers:
         """What `program`, which trains such a `model` on this process's `examples`, returns on each of its workers."""
         products = with_products(numerics, model, self.examples(examples), batch).products
         if self.comm and numerics.products == "auto":
-            products = backend.share_products(self.comm, products)
+            products = share_products(self.comm, products)
         with replace(numerics, products=products).in_force():
-            where: backend.World = self.comm or SimulatedWorld(self.count)
-            where = CarriedWorld(self.comm, self.count) if self.comm and self.carried else where
             threads = 1 if self.carried else self.threads(model, batch)
-            return backend.on_ranks(lambda comm: program(reaching(comm, numerics.device)), where, threads, Silence())
+            return make_backend(self.comm).run(
+                lambda comm: program(reaching(comm, numerics.device)), self.count, threads
+            )
 
 
 @contextmanager

@@ -10,7 +10,7 @@ from torch import Tensor
 
 from anabranch.comm.abilities import VirtualTime, virtual_time
 from anabranch.comm.base import Communicator
-from anabranch.comm.ledger import Account
+from anabranch.comm.ledger import Account, Ledger
 from anabranch.comm.simulated import SimulatedWorld
 from anabranch.data.augmentation.rows import picture_shape
 from anabranch.data.examples import Rows
@@ -34,6 +34,7 @@ from anabranch.simulation.cluster.compute import fitting
 from anabranch.simulation.cost_wrappers import Charged, Seconds, Update, network_of, remaining, worked
 from anabranch.simulation.loads import loads
 from anabranch.strategies.shard import Renewed, rows_in, taken_each
+from anabranch.training.backend import Backend, R
 from anabranch.training.build import outlined
 from anabranch.training.run import ResolvedRun
 from anabranch.types import Batch
@@ -143,6 +144,37 @@ class Stage:
         )
         pace.start(derive_seed(self.seed, crc32(name.encode())), time.clock())  # for servers, which begin no epoch
         return pace
+
+
+class ClusterBackend(Backend):
+    """The backend that runs all ranks in this process and charges their work to the virtual clock of a cluster.
+
+    Args:
+        stage: The cluster and the costs of the run's tasks.
+        spans: The maximum number of timeline spans to record.
+        start: Each rank's time so far, if the run resumes.
+
+    Attributes:
+        ledger: The ranks' virtual time, and what it was spent on.
+    """
+
+    virtual_time = True
+
+    def __init__(self, stage: Stage, *, spans: int = 0, start: Sequence[Account] = ()) -> None:
+        self.stage, self._world = stage, stage.world(spans=spans, start=start)
+
+    @property
+    def ledger(self) -> Ledger:
+        return self._world.ledger
+
+    def _run(self, program: Callable[[Communicator], R], ranks: int) -> list[R]:
+        return self._world.run(program)
+
+    def wrap_objective(self, objective: Objective, name: str, comm: Communicator) -> Objective:
+        return self.stage.staged(objective, name, comm)
+
+    def wrap_rows(self, rows: Rows, comm: Communicator) -> Rows:
+        return self.stage.read(rows, comm)
 
 
 def _clock(comm: Communicator) -> VirtualTime:

@@ -4,9 +4,8 @@ The strategies are those of a real run, on tensors without memory; so the times 
 (a test holds them equal), at the cost of some microseconds a step.
 """
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
-from functools import partial
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import torch
@@ -14,25 +13,25 @@ from torch import Tensor
 
 from anabranch.comm.abilities import offstage
 from anabranch.comm.base import Communicator
-from anabranch.comm.simulated import SimulatedCommunicator
 from anabranch.data.examples import Rows
 from anabranch.errors import UsageError, flag
 from anabranch.models import DBN
 from anabranch.models.parallel.rbm import SplitRBM
-from anabranch.objectives.base import pattern_dtype
-from anabranch.simulation.cluster import Load
+from anabranch.objectives.base import Objective, pattern_dtype
 from anabranch.simulation.cost_wrappers import Uncomputed, uncomputed_part
-from anabranch.simulation.stage import Stage
-from anabranch.strategies import EpochReport, Silent, Stopping, Strategy, Task, TaskState, carry_out
+from anabranch.simulation.stage import ClusterBackend
+from anabranch.strategies import EpochReport, Silent, Task, TaskState, carry_out
 from anabranch.strategies.shard import Renewed, Shard, rows_in, taken_each
 from anabranch.training.build import outlined
+from anabranch.training.callback import Epoch, TaskInfo
 from anabranch.training.data_servers import Prefetcher, prefetched, with_data_servers
-from anabranch.training.plans import FINE_TUNING, taking_part
+from anabranch.training.plans import FINE_TUNING, Phase
 from anabranch.training.pretrain import CHUNK, Pretraining, layer_name, layer_seed
-from anabranch.training.progress import Display, Silence
+from anabranch.training.progress import Display
 from anabranch.training.replica import divided
-from anabranch.training.run import ResolvedRun, living, serving
+from anabranch.training.run import ResolvedRun, living
 from anabranch.training.supervise import supervised_seed
+from anabranch.training.trainer import Trainer
 from anabranch.types import Batch, Step
 
 # What the ranks of a replica tell each other between the layers of a DBN, in virtual time and without the mathematics.
@@ -145,11 +144,11 @@ class Timekeeper(Silent):
         """A task begins."""
         self.tasks.append({"task": task, "epochs": 0, "virtual_seconds": 0.0})
         self._began = self._comm.clock()
-        self._display.start(task, epochs, steps, done)
+        self._display.on_task_begin(TaskInfo(task, epochs, steps, done))
 
     def on_step(self, step: Step) -> None:
         """A step was made."""
-        self._display.on_step(step)
+        self._display.on_step(self.tasks[-1]["task"], step)
 
     def stop_signal(self) -> int:
         """None came. The ranks of a replica agree on that, for which they wait for the slowest of them."""
@@ -168,33 +167,15 @@ class Timekeeper(Silent):
         """An epoch has ended."""
         seconds = self._comm.clock() - self._began
         self.tasks[-1] |= {"epochs": report.epoch + 1, "virtual_seconds": seconds}
-        self._display.on_epoch(replace(report, error=seconds, quantity="virtual seconds"))
+        self._display.on_epoch(replace(Epoch.from_report(report, 0.0), error=seconds, quantity="virtual seconds"))
 
     def _meet(self) -> None:
         if self._replica.size > 1:
             self._replica.barrier()
 
 
-@dataclass(frozen=True)
-class TimedTask:
-    """A task of a run, as far as its time goes; `seed` maps a rank to the seed of its chance."""
-
-    name: str
-    load: Load
-    strategy: Strategy
-    stopping: Stopping
-    batch: int
-    workers: int
-    servers: int
-    seed: Callable[[int], int]
-
-
-def timed_tasks(run: ResolvedRun, loads: Mapping[str, Load]) -> list[TimedTask]:
-    """The tasks of `run` in their order, like those that `Trainer` makes, with the `loads` that go by their names.
-
-    Raises:
-        UsageError: when a task ends depends on what it learns.
-    """
+def check_timing_only(run: ResolvedRun) -> None:
+    """Raise `UsageError` if the length of a task depends on what it learns."""
     if "convergence" in (run.config.training.stop, run.config.finetuning.finetune_stop):
         raise UsageError(
             f"timing alone cannot know when training converges: use {flag('stop')} epochs, or leave "
@@ -208,78 +189,53 @@ def timed_tasks(run: ResolvedRun, loads: Mapping[str, Load]) -> list[TimedTask]:
             f"timing alone cannot know how long {flag('strategy')} {name} searches along a line: leave out "
             f"{flag('timing_only')}, or use another strategy."
         )
-    return [_timed(run, number, name, load) for number, (name, load) in enumerate(loads.items())]
-
-
-def _timed(run: ResolvedRun, number: int, name: str, load: Load) -> TimedTask:
-    phase = run.phase_of(name)
-    plan = phase.plan
-    seed = partial(layer_seed, plan, number) if isinstance(plan, Pretraining) else partial(supervised_seed, plan.seed)
-    return TimedTask(name, load, plan.strategy, plan.stopping, phase.batch, phase.workers, phase.servers, seed)
 
 
 @dataclass(frozen=True)
-class Timing:
-    """A run without the mathematics, as each rank executes it.
+class TimingTrainer(Trainer):
+    """A `Trainer` on a `ClusterBackend` whose objectives charge their cost without computing anything.
 
-    Attributes:
-        resolved: the run.
-        tasks: its own, in their order.
-        stage: what it plays on.
-        display: rank 0 shows the course there.
+    Its summary has only "tasks", with the name, epochs and virtual seconds of each.
     """
 
-    resolved: ResolvedRun
-    tasks: list[TimedTask]
-    stage: Stage
-    display: Display
+    backend: ClusterBackend = field(kw_only=True)
 
-    def run(self, comm: SimulatedCommunicator) -> list[dict[str, Any]] | None:
-        """Go through all tasks; return each one's name, epochs and virtual seconds; on data servers None."""
-        return with_data_servers(comm, self.resolved, self._rows, self._train)
+    def __post_init__(self) -> None:
+        check_timing_only(self.run)
 
-    def _train(self, comm: Communicator, prefetcher: Prefetcher | None) -> list[dict[str, Any]]:
-        own, team = divided(comm, self.stage.split) if self.stage.split > 1 else (comm.alone(), comm)
-        keeper = Timekeeper(comm, own, self.display if comm.rank == 0 else Silence())
-        group: Communicator | None = None
-        shard: Shard | None = None
-        for number, timed in enumerate(self.tasks):
-            if number == 0 or timed.name == FINE_TUNING:
-                alive = living(self.resolved, team, self.resolved.servers) if number else team
-                servers = serving(self.resolved, alive, team, timed.servers)
-                timed = replace(timed, servers=servers)
-                group = taking_part(alive, timed.workers, servers)
-                shard = self._shard(timed, group, prefetcher) if group else None
-            if group is not None and shard is not None:
-                shard = self._carry_out(timed, group, own, keeper, shard)
-        living(self.resolved, comm, self.resolved.servers).barrier()
-        return keeper.tasks
+    def _start_rank(self, comm: Communicator) -> dict[str, Any] | None:
+        return with_data_servers(comm, self.run, self._rows, self._train_rank)
+
+    def _train_rank(self, comm: Communicator, prefetcher: Prefetcher | None) -> dict[str, Any]:
+        run, loads = self.run, self.backend.stage.loads
+        replica, team = divided(comm, run.span) if run.span > 1 else (comm.alone(), comm)
+        timekeeper = Timekeeper(comm, replica, self.display if comm.rank == 0 else Display())
+
+        def train_phase(phase_name: str, phase: Phase[Any], group: Communicator) -> None:
+            rows, plan = prefetched(self._rows(group), prefetcher), phase.plan
+            shard = Shard.at(rows, group, phase.servers, phase.batch, run.seed, run.numerics.weights)
+            names = [name for name in loads if (name == FINE_TUNING) == (phase_name == FINE_TUNING)]
+            for number, name in enumerate(names):
+                pretrains = isinstance(plan, Pretraining)
+                seed = layer_seed(plan, number, shard.rank) if pretrains else supervised_seed(plan.seed, shard.rank)
+                objective = self.backend.wrap_objective(self._make_objective(name, replica), name, group)
+                task = Task(objective, shard, plan.stopping, seed=seed, name=name, monitor=timekeeper)
+                carry_out(plan.strategy, task, group, timekeeper)
+                if replica.size > 1:
+                    shard = passed_up(run, name, replica, shard)
+
+        self._run_phases(team, train_phase)
+        living(run, comm, run.servers).barrier()
+        return {"tasks": timekeeper.tasks}
 
     def _rows(self, comm: Communicator) -> Rows:
-        run = self.resolved
-        sent = run.dataset.train.take(torch.arange(1), run.numerics.weights) if run.data_servers else None
-        return self.stage.read(Lengths(len(run.dataset.train), sent), comm)
+        run = self.run
+        example = run.dataset.train.take(torch.arange(1), run.numerics.weights) if run.data_servers else None
+        return self.backend.wrap_rows(Lengths(len(run.dataset.train), example), comm)
 
-    def _shard(self, timed: TimedTask, comm: Communicator, prefetcher: Prefetcher | None) -> Shard:
-        run, rows = self.resolved, prefetched(self._rows(comm), prefetcher)
-        return Shard.at(rows, comm, timed.servers, timed.batch, run.seed, run.numerics.weights)
-
-    def _carry_out(
-        self,
-        timed: TimedTask,
-        comm: Communicator,
-        own: Communicator,
-        keeper: Timekeeper,
-        shard: Shard,
-    ) -> Shard:
-        """Do the task; its shard as the next one reads it."""
-        run, dtype = self.resolved, self.resolved.numerics.weights
-        if own.size > 1:
-            uncomputed = uncomputed_part(run, timed.name, own)
-        else:
-            load, vectors = timed.load, pattern_dtype(run.numerics.precision)
-            uncomputed = Uncomputed(load.parameters, dtype, load.buffers, load.matrices, vectors, load.shapes)
-        objective = self.stage.staged(uncomputed, timed.name, comm)
-        task = Task(objective, shard, timed.stopping, seed=timed.seed(shard.rank), name=timed.name, monitor=keeper)
-        carry_out(timed.strategy, task, comm, keeper)
-        return passed_up(run, timed.name, own, shard) if own.size > 1 else shard
+    def _make_objective(self, task: str, replica: Communicator) -> Objective:
+        if replica.size > 1:
+            return uncomputed_part(self.run, task, replica)
+        load, numerics = self.backend.stage.loads[task], self.run.numerics
+        vectors = pattern_dtype(numerics.precision)
+        return Uncomputed(load.parameters, numerics.weights, load.buffers, load.matrices, vectors, load.shapes)

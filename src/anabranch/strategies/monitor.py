@@ -1,8 +1,11 @@
-"""What a task tells the outside, and what the outside may ask of it: progress, checkpoints, a wish to stop."""
+"""The interface through which a task reports progress and asks whether to save or stop.
+
+Every rank has a monitor, and its methods may be collective. To observe a run, write an `anabranch.Callback` instead.
+"""
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Any, Protocol, runtime_checkable
+from typing import Any, Protocol
 
 from torch import Tensor
 
@@ -143,32 +146,6 @@ class Monitor(Protocol):
         ...
 
 
-@runtime_checkable
-class Heir(Protocol):
-    """A monitor that can go on in the place of another rank's which has died."""
-
-    def account(self) -> dict[str, Any]:
-        """What the next one must know of this one."""
-        ...
-
-    def succeed(self, account: dict[str, Any]) -> None:
-        """Know what another one's `account` tells."""
-        ...
-
-    def lead(self) -> None:
-        """From now on this rank is the one that records and shows the run, if it is not yet."""
-        ...
-
-
-@runtime_checkable
-class Polling(Protocol):
-    """A monitor that may want a stop or a checkpoint within an epoch."""
-
-    def poll(self, comm: Communicator) -> tuple[int, bool]:
-        """Between two steps: the signal that asks for a stop, and whether to save; alike on all ranks. Collective."""
-        ...
-
-
 class Journal(Monitor, Protocol):
     """Watches a run of several tasks, and knows what an earlier, broken-off run had done of them."""
 
@@ -190,48 +167,63 @@ class Journal(Monitor, Protocol):
 
 
 class Silent:
-    """A journal that wants nothing and keeps nothing: for strategies in a user's own training loop."""
+    """A `Journal` that ignores everything. Subclass it to observe a task in your own training loop.
+
+    Attributes:
+        polls: Whether `poll_requests` is called between the steps of an epoch.
+    """
+
+    polls = False
 
     def on_step(self, step: Step) -> None:
-        """Ignore it."""
+        pass
 
-    def on_epoch(self, report: EpochReport) -> None:
-        """Ignore it."""
+    def on_epoch(self, report: EpochReport) -> object:
+        return None
 
     def meet(self, comm: Communicator) -> None:
-        """Exchange nothing."""
+        pass
 
     def judges(self) -> bool:
-        """Never."""
         return False
 
     def on_throughput(self, each: Sequence[Throughput], staleness: float | None = None) -> None:
-        """Ignore it."""
+        pass
 
     def on_traffic(self, traffic: dict[str, Any]) -> None:
-        """Ignore it."""
+        pass
 
     def checkpoint_due(self) -> bool:
-        """Never."""
         return False
 
     def stop_signal(self) -> int:
-        """Never."""
         return 0
 
     def save(self, state: TaskState, comm: Communicator) -> None:
-        """Keep nothing."""
+        pass
 
     def is_finished(self, task: str) -> bool:
-        """Nothing was."""
         return False
 
     def restored(self, task: str) -> TaskState | None:
-        """Nothing is known."""
         return None
 
     def begin(self, task: str, epochs: int, steps: int, done: int) -> None:
-        """Ignore it."""
+        pass
 
     def end(self) -> None:
-        """Ignore it."""
+        pass
+
+    def poll_requests(self, comm: Communicator) -> tuple[int, bool]:
+        """Return the signal that requests a stop, or 0, and whether to save; the same on all ranks. Collective."""
+        return 0, False
+
+    def failover_state(self) -> dict[str, Any]:
+        """Return what another rank needs to take over if this one fails."""
+        return {}
+
+    def load_failover_state(self, state: dict[str, Any]) -> None:
+        """Restore the `failover_state` of the leading rank."""
+
+    def take_over(self) -> None:
+        """Make this rank the one that records and shows the run."""

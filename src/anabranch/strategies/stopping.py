@@ -4,7 +4,7 @@ import itertools
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Protocol
+from typing import Any, Protocol
 
 from anabranch.errors import UsageError
 
@@ -97,3 +97,34 @@ class Patience:
 def _check_limit(limit: int) -> None:
     if limit < 1:
         raise UsageError(f"training needs at least one epoch, not {limit}.")
+
+
+@dataclass
+class EpochLog:
+    """A task's progress, from which it decides when to stop, and from which another rank can take over.
+
+    Attributes:
+        errors: The error of each finished epoch.
+        steps: This rank's updates so far.
+        stop_requested: Whether a monitor has asked to end the task.
+        asynchronous: Whether several epochs may end at once. They have the same error, and count as one observation.
+    """
+
+    errors: list[float]
+    steps: int
+    stop_requested: bool
+    asynchronous: bool = False
+
+    def meets(self, criterion: Stopping) -> bool:
+        """Return whether `criterion` ends the task after these epochs."""
+        errors = [error for error, _ in itertools.groupby(self.errors)] if self.asynchronous else self.errors
+        return len(self.errors) >= criterion.limit or criterion.done(errors)
+
+    def state(self) -> dict[str, Any]:
+        """Return the progress as JSON, for a rank that may take over."""
+        return {"errors": self.errors, "steps": self.steps, "ended": self.stop_requested}
+
+    def load_state(self, state: dict[str, Any]) -> None:
+        """Restore the `state` of another rank."""
+        self.errors[:] = state["errors"]
+        self.steps, self.stop_requested = state["steps"], state["ended"]

@@ -2,7 +2,7 @@
 
 Stopping is data, and every decision that ranks must share (the end, a checkpoint, an interruption) is taken in one
 place. Ranks in step take it together: `_end_epoch`, after one small allreduce; a rank that left its loop alone would
-leave the others waiting. Ranks at their own pace (`passes`) leave it to one of them: see `own_pace/epochs.py`.
+leave the others waiting. Ranks at their own pace (`passes`) leave it to one of them: see `parameter_server`.
 """
 
 import itertools
@@ -17,28 +17,20 @@ from torch import Tensor
 
 from anabranch.comm.abilities import offstage
 from anabranch.comm.base import Communicator
-from anabranch.errors import CheckpointError, DivergedError, Interrupted, UsageError
+from anabranch.errors import DivergedError, Interrupted, UsageError
 from anabranch.objectives.base import Objective
 from anabranch.optim import FlatOptimizer, Rule
 from anabranch.seeding import derive_seed, generator
 from anabranch.strategies.judged import Judged, lent
-from anabranch.strategies.monitor import EpochReport, Heir, Monitor, Polling, Silent, TaskState, Throughput, Watch
+from anabranch.strategies.monitor import EpochReport, Monitor, Silent, TaskState, Throughput, Watch
 from anabranch.strategies.shard import Shard
-from anabranch.strategies.snapshot import Snapshot
-from anabranch.strategies.stopping import Stopping
+from anabranch.strategies.stopping import EpochLog, Stopping
 from anabranch.strategies.tally import Tally
+from anabranch.strategies.task_state import CheckpointState
 from anabranch.types import Batch, Step
 
-OBJECTIVE = "objective."
-"""Prefix of the objective's state among the tensors of a checkpoint."""
-
-CORRECTION = "correction."
-"""Prefix of the marks that `Task.uses_correction` leaves there."""
-
-_BEST = "best."
-_WITHIN = "within the epoch."
 _DRAWN = int.from_bytes(b"workers")
-_END = 2  # among wishes, above that for a checkpoint
+_STOP = 2  # a stop request outranks a checkpoint request (1) in the max-allreduce
 
 Measure = Callable[[], tuple[float, int]]
 """This rank's part of the error that the stopping criterion watches: (sum over examples, number of examples)."""
@@ -80,25 +72,19 @@ class Task:
     ) -> None:
         self.objective, self.shard, self.stopping, self.name = objective, shard, stopping, name
         self._seed, self._monitor = seed, monitor or Silent()
-        watcher: object = monitor
-        self._heir = watcher if isinstance(watcher, Heir) else None
-        self._polling = watcher if isinstance(watcher, Polling) else None
+        # Polling and failover are optional: a monitor that only follows the protocol has neither.
+        self._journal = monitor if isinstance(monitor, Silent) else Silent()
         self._measure, self._finish, self._quantity = measure, finish, quantity
         self._watch = watch
         self._restored = restored or TaskState()
-        self.errors: list[float] = list(self._restored.errors)
-        self._steps = self._restored.steps
-        self._kept: dict[str, Tensor] = {}
-        self._optimizers: list[FlatOptimizer] = []
+        self._log = EpochLog(list(self._restored.errors), self._restored.steps, self._restored.ended)
+        self.errors = self._log.errors
         self._judged: Judged | None = None
         self._settle: Callable[[], None] = lambda: None
-        self._own_pace = self._pools = False
+        self._pools = False
         self._figures: dict[str, float] = {}
-        self._told_to_end = self._restored.ended
         self._tally = Tally(self._monitor.on_step)
-        if saved := self.kept(OBJECTIVE):
-            objective.load_state(saved)
-        self._best = Snapshot(objective, self.kept(_BEST)) if keep_best else None
+        self._state = CheckpointState(objective, self._restored.tensors, keep_best=keep_best)
 
     @property
     def epoch(self) -> int:
@@ -108,32 +94,19 @@ class Task:
     @property
     def steps(self) -> int:
         """Updates so far, those before an interruption included; ranks in step have made as many at any meeting."""
-        return self._steps
+        return self._log.steps
 
     def keep(self, name: str, tensor: Tensor) -> None:
         """Have `tensor` in every checkpoint; in a resumed run it is filled with what was saved, now."""
-        self._kept[name] = tensor
-        if (saved := self._restored.tensors.get(name)) is None:
-            return
-        if saved.numel() != tensor.numel():
-            raise CheckpointError(
-                f"'{name}' has {saved.numel():,} elements in the checkpoint, but {tensor.numel():,} in this run. Use "
-                "the same model and strategy, with the same parameters frozen, or start a new run."
-            )
-        tensor.copy_(saved)
+        self._state.register(name, tensor)
 
     def kept(self, prefix: str) -> dict[str, Tensor]:
         """What an earlier run has saved under names that begin so, by the rest of the name."""
-        saved = self._restored.tensors.items()
-        return {name.removeprefix(prefix): tensor for name, tensor in saved if name.startswith(prefix)}
+        return self._state.restored(prefix)
 
     def uses_correction(self, name: str) -> bool:
         """Return whether to apply a correction of the strategy. A run that began without it resumes without it."""
-        key = CORRECTION + name
-        uses = not self._restored.tensors or key in self._restored.tensors
-        if uses:
-            self._kept[key] = torch.ones((), device="cpu")
-        return uses
+        return self._state.register_correction(name)
 
     def pool_statistics(self) -> None:
         """Pool batch-norm statistics after each epoch, because the first worker's do not represent the others'."""
@@ -141,15 +114,13 @@ class Task:
 
     def keep_all(self, prefix: str, tensors: Mapping[str, Tensor]) -> None:
         """Have `tensors` in every checkpoint from now on, under names that begin so."""
-        self._kept |= {prefix + name: tensor for name, tensor in tensors.items()}
+        self._state.registered |= {prefix + name: tensor for name, tensor in tensors.items()}
 
     def optimizer(self, rule: Rule, weights: Tensor) -> FlatOptimizer:
         """`rule` at work on `weights` [P], with its schedule driven by the epochs and its state in every checkpoint."""
         whole = len(weights) == len(self.objective.weights)
         optimizer = rule.build(weights, *((self.objective.shapes(), self.objective.length) if whole else ()))
-        prefix = f"optimizer.{len(self._optimizers)}."
-        optimizer.restore(self.kept(prefix))
-        self._optimizers.append(optimizer)
+        self._state.register_optimizer(optimizer)
         return optimizer
 
     def judged_by(self, weights: Judged) -> None:
@@ -169,7 +140,7 @@ class Task:
 
     def skip(self) -> None:
         """Let a step pass that this rank does not make."""
-        self._steps += 1
+        self._log.steps += 1
 
     def epochs(self, comm: Communicator, *, stepwise: bool = False) -> Iterator[Iterator[Batch]]:
         """The batches of one epoch after another, until all ranks agree to end.
@@ -184,7 +155,7 @@ class Task:
             self.objective.start_epoch(derive_seed(self._seed, self.epoch))
             self.advance(self.epoch)
             self._tally.start()
-            yield self._stepwise(comm, self._polling) if stepwise and self._polling else self.shard.batches(self.epoch)
+            yield self._stepwise(comm) if stepwise and self._journal.polls else self.shard.batches(self.epoch)
             self._end_epoch(comm)
 
     def step(self, loss: float, batch: Batch) -> Step:
@@ -201,25 +172,25 @@ class Task:
         A loss on a device is looked at later, together with others, at the latest at the end of the epoch.
         """
         epoch = min(self.epoch, self.stopping.limit - 1)  # what is under way when the last one ends belongs to it
-        step = Step(self._steps, epoch, loss, examples)
-        self._steps += 1
+        step = Step(self._log.steps, epoch, loss, examples)
+        self._log.steps += 1
         self._tally.add(step, self._diverged)
         return step
 
     @property
     def is_done(self) -> bool:
         """Whether the stopping criterion is met."""
-        return bool(self.errors) and (self._told_to_end or self._enough())
+        return bool(self.errors) and (self._log.stop_requested or self._log.meets(self.stopping))
 
     @property
     def best_epoch(self) -> int:
-        """That with the lowest error, counted from 0; the first of several."""
+        """Index of the first epoch with the lowest error."""
         return self.errors.index(min(self.errors))
 
     def restore_best(self, comm: Communicator) -> None:
         """Give all ranks the weights, and the buffers, with which the first one was judged at `best_epoch`."""
-        if self._best:
-            self._best.restore(offstage(comm))
+        if self._state.best:
+            self._state.best.restore(offstage(comm))
 
     def unused(self, comm: Communicator) -> Sequence[int]:
         """Return the parameters that no rank's last gradient has reached, for `FlatOptimizer.step`. Collective."""
@@ -233,7 +204,7 @@ class Task:
 
     def at_own_pace(self) -> None:
         """The ranks do not go in step: so epochs may end together, with one error, and are one observation then."""
-        self._own_pace = True
+        self._log.asynchronous = True
 
     def passes(self) -> Iterator[Batch]:
         """The batches of one pass over this rank's shard after another, without end: for a rank at its own pace."""
@@ -250,7 +221,7 @@ class Task:
 
         What is under way when the last epoch ends belongs to it, and has its rate.
         """
-        for optimizer in self._optimizers:
+        for optimizer in self._state.optimizers:
             optimizer.advance(min(epoch, self.stopping.limit - 1))
 
     def end_epoch(self, loss: float, examples: int) -> bool:
@@ -305,56 +276,40 @@ class Task:
         self._monitor.on_traffic(traffic)
 
     def account(self) -> dict[str, Any]:
-        """How far the task is, for a rank that may have to go on in this one's place."""
-        monitor = self._heir.account() if self._heir else {}
-        return {"errors": self.errors, "steps": self._steps, "ended": self._told_to_end, "monitor": monitor}
+        """Return the progress that another rank needs to take over if this one fails."""
+        return self._log.state() | {"monitor": self._journal.failover_state()}
 
     def succeed(self, account: dict[str, Any]) -> None:
-        """Go on from what another rank's `account` has told."""
-        self.errors[:] = account["errors"]
-        self._steps, self._told_to_end = account["steps"], account["ended"]
-        if self._heir and account["monitor"]:
-            self._heir.succeed(account["monitor"])
+        """Restore progress from the `account` of the leading rank."""
+        self._log.load_state(account)
+        if account["monitor"]:
+            self._journal.load_failover_state(account["monitor"])
 
     def lead(self) -> None:
         """From now on this rank is the one whose monitor hears of steps and epochs."""
-        if self._heir:
-            self._heir.lead()
+        self._journal.take_over()
 
     def interrupted(self, signal_number: int) -> Interrupted:
         """The error with which a task ends early; a checkpoint must have been written."""
         return Interrupted(signal_number, f"stopped by a signal in {self.name} after epoch {self.epoch}.")
 
-    def _stepwise(self, comm: Communicator, monitor: Polling) -> Iterator[Batch]:
+    def _stepwise(self, comm: Communicator) -> Iterator[Batch]:
         start = self._restored.position if self.epoch == len(self._restored.errors) else 0
         if start:
-            self._resume_epoch()
+            self._state.restore_within_epoch(self._tally)
         last = self.shard.steps
         for done, batch in enumerate(self.shard.batches(self.epoch, start), start + 1):
             yield batch
-            signal_number, due = monitor.poll(comm) if done < last else (0, False)
+            signal_number, due = self._journal.poll_requests(comm) if done < last else (0, False)
             if signal_number or due:
                 self.check_finite()
-                self._monitor.save(self._state_after(done), comm)
+                state = self.state()
+                tensors = state.tensors | self._state.collect_within_epoch(self._tally)
+                self._monitor.save(replace(state, tensors=tensors, position=done), comm)
             if signal_number:
                 comm.barrier()
                 where = f"{self.name} after step {done:,} of epoch {self.epoch + 1}"
                 raise Interrupted(signal_number, f"stopped by a signal in {where}.")
-
-    def _state_after(self, batches: int) -> TaskState:
-        """With the epoch's losses and noise; as [1, 1, n], which a split network takes for no weights or units."""
-        state, tally = self.state(), torch.tensor([self._tally.loss, self._tally.examples], dtype=torch.float64)
-        more = {"tally": tally} | {f"noise.{n}": one.get_state() for n, one in enumerate(self.objective.streams())}
-        tensors = state.tensors | {_WITHIN + name: x.view(1, 1, -1) for name, x in more.items()}
-        return replace(state, tensors=tensors, position=batches)
-
-    def _resume_epoch(self) -> None:
-        kept = {name: x.flatten().clone() for name, x in self.kept(_WITHIN).items()}
-        self._tally.loss, self._tally.examples = float(kept["tally"][0]), int(kept["tally"][1])
-        for number, stream in enumerate(self.objective.streams()):
-            state = kept.get(f"noise.{number}")
-            if state is not None and state.shape == stream.get_state().shape:  # another device has other noise
-                stream.set_state(state)
 
     def _end_epoch(self, comm: Communicator) -> None:
         self.check_finite()
@@ -370,14 +325,14 @@ class Task:
                 raise self._diverged(f"the {self._quantity} became {error}")
             self._conclude(error, float(sums[2] / sums[3]), int(sums[3]), self._quantity)
             self.objective.adopt_changes()
-            if self._best and self.best_epoch == self.epoch - 1:
-                self._best.update()
+            if self._state.best and self.best_epoch == self.epoch - 1:
+                self._state.best.update()
         self.objective.share_state(offstage(comm))  # callbacks run on rank 0 only, and may have changed the model
-        wishes = torch.tensor([signal_number, _END if self._told_to_end else int(checkpoint_due)])
-        comm.allreduce(wishes, op="max")
-        signal_number, wish = (int(wish) for wish in wishes)
-        self._told_to_end = wish == _END
-        if signal_number or wish or self.is_done:
+        requests = torch.tensor([signal_number, _STOP if self._log.stop_requested else int(checkpoint_due)])
+        comm.allreduce(requests, op="max")
+        signal_number, request = (int(request) for request in requests)
+        self._log.stop_requested = request == _STOP
+        if signal_number or request or self.is_done:
             self.save(comm)
         if signal_number:
             comm.barrier()  # The first rank that leaves may end the world: all must have saved by then.
@@ -391,19 +346,25 @@ class Task:
 
     def _conclude(self, error: float, loss: float, examples: int, quantity: str) -> bool:
         self.errors.append(error)
-        last = self._enough()
-        rate = self._optimizers[0].learning_rate if self._optimizers else None
-        remark = self._watch(self.epoch, self._steps, loss, last=last) if self._watch else ""
+        last = self._log.meets(self.stopping)
+        rate = self._state.optimizers[0].learning_rate if self._state.optimizers else None
+        remark = self._watch(self.epoch, self._log.steps, loss, last=last) if self._watch else ""
         report = EpochReport(
-            self.name, self.epoch - 1, error, loss, examples, self._steps, rate, last, quantity, self._figures, remark
+            self.name,
+            self.epoch - 1,
+            error,
+            loss,
+            examples,
+            self._log.steps,
+            rate,
+            last,
+            quantity,
+            self._figures,
+            remark,
         )
         self._figures = {}
-        self._told_to_end = bool(self._monitor.on_epoch(report))
-        return last or self._told_to_end
-
-    def _enough(self) -> bool:
-        errors = [error for error, _ in itertools.groupby(self.errors)] if self._own_pace else self.errors
-        return self.epoch >= self.stopping.limit or self.stopping.done(errors)
+        self._log.stop_requested = bool(self._monitor.on_epoch(report))
+        return last or self._log.stop_requested
 
     def settle(self) -> None:
         """Wait for the strategy's messages that are in flight. It needs the other ranks' help."""
@@ -413,16 +374,11 @@ class Task:
         """Return what a checkpoint holds of this rank, by default after `settle`."""
         if settle:
             self._settle()
-        tensors = {OBJECTIVE + name: tensor for name, tensor in self.objective.state().items()} | self._kept
-        if self._best:
-            tensors |= {_BEST + name: tensor for name, tensor in self._best.tensors.items()}
-        for number, optimizer in enumerate(self._optimizers):
-            tensors |= {f"optimizer.{number}.{name}": tensor for name, tensor in optimizer.state().items()}
-        return TaskState(tuple(self.errors), self._steps, tensors, self._told_to_end)
+        return TaskState(tuple(self.errors), self._log.steps, self._state.collect(), self._log.stop_requested)
 
     def _diverged(self, what: str) -> DivergedError:
         where, kept = f"{what} in {self.name}, epoch {self.epoch + 1}", "checkpoints from before are kept."
-        if not self._optimizers:
+        if not self._state.optimizers:
             return DivergedError(f"{where}: {DivergedError.remedy}, or look for extreme values in the data; {kept}")
-        rate = self._optimizers[0].learning_rate
+        rate = self._state.optimizers[0].learning_rate
         return DivergedError(f"{where}, at learning rate {rate:g}: {DivergedError.remedy} (try {rate / 10:g}); {kept}")

@@ -9,19 +9,25 @@ checkpoints/000007/state.json            which task, its errors, what else rank 
 import hashlib
 import json
 import shutil
+import time
+from collections.abc import Callable
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from torch import Tensor
 
 from anabranch.comm.base import Communicator, Json
 from anabranch.comm.ledger import Account
 from anabranch.errors import CheckpointError
+from anabranch.models.state import ENCODED
 from anabranch.strategies import TaskState
 from anabranch.utils.files import make_folder, storage_error, sync_folder, write_json
 from anabranch.utils.notices import notice
 from anabranch.utils.tensorfile import tensors_in, write_tensors
+
+if TYPE_CHECKING:
+    from anabranch.training.folder import RunFolder
 
 KEPT = 2  # the newest, and the one before it in case the newest is damaged
 FORMAT = 1
@@ -65,21 +71,54 @@ class Checkpoint:
     state: TaskState
 
 
-class Checkpoints:
-    """The checkpoints in one folder."""
+class CheckpointManager:
+    """One rank's access to the checkpoints of a run: it loads the newest, decides when one is due, and writes it.
 
-    def __init__(self, folder: Path, number: int = 0) -> None:
-        self._folder, self._number = folder, number
+    Args:
+        folder: The run's folder. With None, nothing is loaded or due.
+        rank: The rank whose part of the task state is loaded.
+        get_model: Returns the tensors of the full model.
+        interval: Minimum seconds between two checkpoints.
+        may_change: Whether training may create or resize the model's tensor of a given name.
 
-    def save(self, progress: Progress, model: dict[str, Tensor], state: TaskState, comm: Communicator) -> None:
-        """Write one more, all ranks of `comm` together, and drop the oldest.
+    Attributes:
+        restored: The checkpoint from which the run resumes, if there is one.
 
-        Raises:
-            StorageError: a file cannot be written; the checkpoints before are untouched.
-        """
+    Raises:
+        CheckpointError: The newest checkpoint is damaged, or belongs to another model.
+    """
+
+    def __init__(
+        self,
+        folder: "RunFolder | None",
+        rank: int,
+        get_model: Callable[[], dict[str, Tensor]],
+        interval: float,
+        may_change: Callable[[str], bool] = lambda _: False,
+    ) -> None:
+        self.folder, self._get_model, self._interval = folder, get_model, interval
+        self.restored = load_newest(folder.checkpoints, rank) if folder else None
+        if self.restored and folder:
+            _check_same_model(self.restored.model, get_model(), folder.path, may_change)
+        self._number = self.restored.number if self.restored else 0
+        self._saved_at = time.monotonic()
+
+    def is_due(self) -> bool:
+        """Return whether the interval has passed since the last checkpoint."""
+        return self.folder is not None and time.monotonic() - self._saved_at >= self._interval
+
+    def continue_after_newest(self) -> None:
+        """Number the next checkpoint after the newest on disk, which a failed rank may have written alone."""
+        if self.folder:
+            self._number = newest(self.folder.checkpoints)
+
+    def save(self, progress: Progress, state: TaskState, comm: Communicator, *, warn_if_slow: bool = False) -> None:
+        """Write a checkpoint and delete outdated ones. If writing fails, the earlier ones are untouched. Collective."""
+        assert self.folder is not None
+        began, model = time.monotonic(), self._get_model()
         self._number += 1
-        final = self._folder / f"{self._number:06d}"
-        partial = self._folder / f".{final.name}.partial"
+        final = self.folder.checkpoints / f"{self._number:06d}"
+        partial = final.with_name(f".{final.name}.partial")
         make_folder(partial)
         sums: dict[str, Json] = {}
         name = f"rank-{comm.rank}.safetensors"
@@ -92,22 +131,41 @@ class Checkpoints:
             number = WITHIN_AN_EPOCH if state.position else FORMAT
             content = {"format": number, "ranks": comm.size, "files": files, "progress": asdict(progress)}
             write_json(partial / "state.json", content)
-            self._publish(partial, final)
+            _publish(partial, final)
         comm.barrier()
+        self._saved_at = time.monotonic()
+        if warn_if_slow and state.position and self._saved_at - began > max(1.0, self._interval / 4):
+            notice("checkpoints take more than a fifth of the time: raise the option checkpoint-seconds.")
 
-    def _publish(self, partial: Path, final: Path) -> None:
-        try:
-            shutil.rmtree(final, ignore_errors=True)
-            partial.rename(final)
-            sync_folder(self._folder)
-            outdated = numbered(self._folder)[:-KEPT]
-            # A run that gets more time continues from the first task that the time limit ended.
-            cut = next((path for path in outdated if _read_progress(path)["running"].get(TIME_LIMIT)), None)
-            for old in outdated:
-                if old != cut:
-                    shutil.rmtree(old, ignore_errors=True)  # NFS keeps open files: they go with the next one
-        except OSError as error:
-            raise storage_error(final, error) from error
+
+def _publish(partial: Path, final: Path) -> None:
+    try:
+        shutil.rmtree(final, ignore_errors=True)
+        partial.rename(final)
+        sync_folder(final.parent)
+        outdated = numbered(final.parent)[:-KEPT]
+        # A run that gets more time continues from the first task that the time limit ended.
+        cut = next((path for path in outdated if _read_progress(path)["running"].get(TIME_LIMIT)), None)
+        for old in outdated:
+            if old != cut:
+                shutil.rmtree(old, ignore_errors=True)  # NFS keeps open files: they go with the next one
+    except OSError as error:
+        raise storage_error(final, error) from error
+
+
+def _check_same_model(
+    saved: dict[str, Tensor], model: dict[str, Tensor], folder: Path, may_change: Callable[[str], bool]
+) -> None:
+    then, now = ({name: (t.shape, t.dtype) for name, t in tensors.items()} for tensors in (saved, model))
+    # An entry of extra state is stored under one of two names, depending on whether it is a tensor.
+    replaced = {name.removesuffix(ENCODED) for name in then if may_change(name)}
+    names = (name for name in then.keys() | now.keys() if name.removesuffix(ENCODED) not in replaced)
+    differing = sorted(name for name in names if then.get(name) != now.get(name))
+    if differing:
+        raise CheckpointError(
+            f"the checkpoints in {folder} are of another model ({differing[0]} differs): "
+            "put the model's code back as it was, or start the run anew."
+        )
 
 
 def load_newest(folder: Path, rank: int) -> Checkpoint | None:

@@ -171,15 +171,6 @@ class Prefetched:
 R = TypeVar("R")
 
 
-Read = Callable[[Rows, Communicator], Rows]
-"""What a world makes of the rows that a rank reads: a simulated one charges it for changing them."""
-
-
-def as_they_are(rows: Rows, comm: Communicator) -> Rows:  # noqa: ARG001
-    """`rows`, for worlds that take their own time."""
-    return rows
-
-
 def examples(run: ResolvedRun) -> Rows:
     """The training examples of `run`, as an epoch changes them."""
     dataset = run.dealt or run.dataset

@@ -67,7 +67,10 @@ class Divided:
 
     def journal(self, *args: Any, **options: Any) -> RunJournal:
         """One that speaks for the replica."""
-        return ReplicaJournal(self._own, self._folder, *args, **options)
+        return ReplicaJournal(self._own, self.team, self._folder, *args, **options)
+
+    def may_change(self, name: str) -> bool:
+        return False
 
     def tensors(self) -> dict[str, Tensor]:
         """Parameters and buffers."""

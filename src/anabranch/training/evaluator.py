@@ -1,8 +1,8 @@
-"""What trained networks are judged by: the test part, and what a program measures there."""
+"""Evaluation of a run's network on its test set, after each epoch and at the end."""
 
 import math
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import torch
@@ -17,22 +17,17 @@ from anabranch.objectives.evaluation.likelihood import likelihood
 from anabranch.objectives.evaluation.measures import CHUNK, evaluation_batches, mean_loss, measured
 from anabranch.objectives.evaluation.regression import Regression, regress
 from anabranch.objectives.outputs import LOSSES
-from anabranch.training.progress import Display
+from anabranch.training.callback import Callback, Epoch
 from anabranch.training.run import ResolvedRun
 from anabranch.types import Batch
+from anabranch.utils.status import logger
 
 
 @dataclass(frozen=True)
-class Examination:
-    """Of the networks of a run.
-
-    Attributes:
-        run: which.
-        display: told of what cannot be measured.
-    """
+class Evaluator:
+    """The measurements of a run's network on its test set."""
 
     run: ResolvedRun
-    display: Display
 
     @property
     def classifies(self) -> bool:
@@ -48,14 +43,16 @@ class Examination:
         scaling = self.run.dataset.targets
         return regress(network, self._batches(network), scaling) if scaling else None
 
-    def after_epoch(self, network: nn.Module, _: object) -> dict[str, float]:
-        """The error of a classifier, and the loss if it is ours and a number; as the record names them."""
+    def measure_error(self, network: nn.Module) -> tuple[float | None, float | None]:
+        """Return a classifier's error, and the built-in loss if the run uses it and it is finite."""
         if self.classifies:
             judgement = self.judgement(network)
-            found, loss = {"test_error": judgement.error}, judgement.loss
+            error, loss = judgement.error, judgement.loss
+        elif self.run.dataset.targets:
+            error, loss = None, mean_loss(network, LOSSES["linear"], self._batches(network))
         else:
-            found, loss = {}, mean_loss(network, LOSSES["linear"], self._batches(network))
-        return found | ({"test_loss": loss} if self.run.parts.loss is None and math.isfinite(loss) else {})
+            return None, None
+        return error, loss if self.run.parts.loss is None and math.isfinite(loss) else None
 
     def likelihood(self, model: nn.Module) -> dict[str, Any]:
         """For the summary, if it was asked for."""
@@ -69,7 +66,7 @@ class Examination:
         try:
             return {"test_loss": mean_loss(network, loss, self._batches(network))}
         except Exception as error:  # a user's code may raise anything
-            self.display.say(f"no test loss, for on the test part it raised {type(error).__name__}: {error}")
+            logger.info(f"no test loss, for on the test part it raised {type(error).__name__}: {error}")
             return {"test_loss": None}
 
     def metrics(self, network: nn.Module) -> dict[str, float | None]:
@@ -79,7 +76,7 @@ class Examination:
             try:
                 found[name] = measured(network, metric, self._batches(network))
             except Exception as error:  # a user's code may raise anything
-                self.display.say(f"no {name}, for on the test part it raised {type(error).__name__}: {error}")
+                logger.info(f"no {name}, for on the test part it raised {type(error).__name__}: {error}")
                 found[name] = None
         return found
 
@@ -97,10 +94,21 @@ class Examination:
         own = LOSSES[run.config.model.outputs] if run.parts.loss is None else run.parts.loss
         if not math.isfinite(mean_loss(network, own, batches)):
             raise DivergedError(f"the loss on the test part is {loss} after training: {DivergedError.remedy}.")
-        self.display.say(f"the loss on the test part is {loss}: look there for extreme values, or for missing targets")
+        logger.info(f"the loss on the test part is {loss}: look there for extreme values, or for missing targets")
 
     def _batches(self, network: nn.Module) -> Iterator[Batch]:
         return _beside(network, evaluation_batches(self.run.dataset.test, self.run.numerics.weights))
+
+
+class EpochEvaluation(Callback):
+    """A callback that measures the test error and the user's metrics of `network` after each epoch."""
+
+    def __init__(self, evaluator: Evaluator, network: nn.Module) -> None:
+        self._evaluator, self._network = evaluator, network
+
+    def evaluate(self, epoch: Epoch) -> Epoch:
+        error, loss = self._evaluator.measure_error(self._network)
+        return replace(epoch, test_error=error, test_loss=loss, metrics=self._evaluator.metrics(self._network))
 
 
 def _beside(network: nn.Module, batches: Iterable[Batch]) -> Iterator[Batch]:

@@ -13,10 +13,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from anabranch.errors import UsageError, flag
-from anabranch.strategies import EpochReport, Throughput
+from anabranch.training.callback import Callback, Epoch
 from anabranch.training.reading import read_record
 from anabranch.training.record import epoch_line
-from anabranch.types import Step
 from anabranch.utils.files import make_folder, storage_error
 
 if TYPE_CHECKING:
@@ -39,7 +38,7 @@ def check_tensorboard() -> None:
         )
 
 
-class EventFiles:
+class EventFiles(Callback):
     """Keeps the event files in `folder` like the record at `record`, which may have some lines already.
 
     Raises:
@@ -63,19 +62,13 @@ class EventFiles:
             self._line(line)
         self._origin = 0.0
 
-    def step(self, task: str, step: Step) -> None:
-        """Steps are too many."""
+    def on_epoch(self, epoch: Epoch) -> None:
+        self._line(epoch_line(epoch))
 
-    def epoch(self, report: EpochReport, seconds: float, more: dict[str, Any], ranks: Sequence[Throughput]) -> None:
-        """See `Record`."""
-        self._line(epoch_line(report, seconds, more, ranks))
-
-    def traffic(self, task: str, traffic: dict[str, Any]) -> None:
-        """See `Record`."""
+    def on_traffic(self, task: str, traffic: dict[str, Any]) -> None:
         self._line({"kind": "traffic", "task": task} | traffic)
 
-    def flush(self) -> None:
-        """Bring everything to the disk, and let go of the file: the next figure opens another."""
+    def on_train_end(self) -> None:
         self._writer.close()
 
     def _line(self, line: dict[str, Any]) -> None:

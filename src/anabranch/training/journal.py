@@ -1,307 +1,272 @@
-"""A run as one rank keeps it: its tasks are shown, recorded and checkpointed here, and resumed from here."""
+"""The link between a rank's tasks and the run's callbacks and checkpoints."""
 
 import time
-from collections.abc import Callable, Sequence
-from contextlib import ExitStack, suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from typing import Any, cast
 
+import numpy as np
 import torch
 from torch import Tensor
 
-from anabranch.comm.abilities import Spent, offstage, virtual_time
+from anabranch.comm.abilities import Spent, offstage, time_spent, virtual_time
 from anabranch.comm.base import Communicator, Json
-from anabranch.errors import CheckpointError, UsageError
-from anabranch.models.state import ENCODED
-from anabranch.strategies import EpochReport, TaskState, Throughput
-from anabranch.training.checkpoint import TIME_LIMIT, Checkpoints, Progress, load_newest, newest
-from anabranch.training.folder import RunFolder
+from anabranch.errors import UsageError
+from anabranch.strategies import EpochReport, Silent, TaskState, Throughput
+from anabranch.training.callback import Callback, Epoch, TaskInfo
+from anabranch.training.checkpoint import TIME_LIMIT, CheckpointManager, Progress
 from anabranch.training.polling import Polls
-from anabranch.training.progress import Display, Silence, Standby
-from anabranch.training.record import Extent, Record, Recorder
+from anabranch.training.record import Extent, Recorder
 from anabranch.training.trackers import TimeLimit
 from anabranch.types import Step
 from anabranch.utils.notices import notice
 from anabranch.utils.signals import StopFlag
+from anabranch.utils.status import logger
 
 
-class RunJournal:
-    """Shows, records and checkpoints the tasks of one rank, in the run's folder.
+class RunJournal(Silent):
+    """The `Journal` of one rank: it summarizes each task, calls the callbacks, and saves checkpoints.
 
     Args:
-        folder: of the run; None: nothing is recorded or saved there.
-        rank: rank 0 records, shows, and says when a checkpoint is due; the others write their part of each checkpoint.
-        model: gives the whole model's tensors, for checkpoints.
-        display: where rank 0 shows the course.
-        flag: raised by signals.
-        checkpoint_seconds: least time between two checkpoints.
-        clock: the virtual clock, if the world has one that counts, in seconds.
-        spent: what this rank's time has gone to, if all ranks are to tell that of every epoch.
-        verbose: whether the display shows it.
-        speaks: whether rank 0 does; else another process has this rank, too, and speaks for both.
-        may_change: Whether training may create or resize the model's tensor of a given name.
+        comm: The communicator of all training ranks. Its rank 0 is the leader, which calls the callbacks.
+        checkpoints: This rank's checkpoints.
+        stop: The flag that signals raise.
+        callbacks: Callbacks that every rank has, although only the leader calls them.
+        make_leader_callbacks: Creates the callbacks that only the leader has, because they open files or connections.
+        virtual: Whether to record the communicator's virtual time.
+        collect_throughput: Whether all ranks report their working and waiting time after each epoch.
 
     Attributes:
-        finished: summaries of the finished tasks: task, epochs, quantity, error, examples, seconds.
-        earlier_seconds: of training by the processes before this one, where the run goes on.
-        test: called on rank 0 after each epoch, if it is set, for figures to record; set on all ranks or on none.
-        metrics: likewise, of further figures by their names.
-        pausing: part of the training that stands still meanwhile, which is the part of that time that does not count.
-        records: what rank 0 tells the course of the run to.
-        more_records: what another rank tells it to as well, beside the run's folder, when it goes on in rank 0's place.
-
-    Raises:
-        CheckpointError: the newest checkpoint in the folder is damaged, or of another model.
+        finished: Summaries of the finished tasks: task, epochs, quantity, error, examples, seconds.
+        earlier_seconds: Training time before the run was resumed.
     """
+
+    polls = True
 
     def __init__(
         self,
-        folder: RunFolder | None,
-        rank: int,
-        model: Callable[[], dict[str, Tensor]],
+        comm: Communicator,
+        checkpoints: CheckpointManager,
+        stop: StopFlag,
+        callbacks: Sequence[Callback] = (),
+        make_leader_callbacks: Callable[[], list[Callback]] = list,
         *,
-        display: Display,
-        flag: StopFlag,
-        checkpoint_seconds: float,
-        clock: Callable[[], float] | None = None,
-        spent: Callable[[], Spent] | None = None,
-        verbose: bool = False,
-        speaks: bool = True,
-        may_change: Callable[[str], bool] = lambda _: False,
+        virtual: bool = False,
+        collect_throughput: bool = False,
     ) -> None:
-        self._leads, self._flag, self._model = rank == 0 and speaks, flag, model
-        self._given, self._folder = display, folder
-        self._display: Display = display if self._leads else Silence()
-        self._checkpoint_seconds = checkpoint_seconds
-        self._found = load_newest(folder.checkpoints, rank) if folder else None
-        number = self._found.number if self._found else 0
-        self._checkpoints = Checkpoints(folder.checkpoints, number) if folder else None
-        found = self._found.progress if self._found else None
-        if self._found and folder:
-            _check_fits(self._found.model, model(), folder, may_change)
-        kept = Extent(found.recorded_bytes, found.recorded_sha256) if found else None
-        self._recorder = Recorder(folder.steps, kept) if self._leads and folder else None
-        self._recorded: list[Any] | None = None  # by the rank that leads, as far as this one was told
-        self._hold = ExitStack()
-        self.more_records: Callable[[], list[Record]] = list
-        self.records: list[Record] = [self._recorder] if self._recorder else []
-        self.finished: list[dict[str, Any]] = list(found.finished) if found else []
-        self.test: Callable[[EpochReport], dict[str, float]] | None = None
-        self.metrics: Callable[[], dict[str, float | None]] | None = None
-        self.pausing = 1.0
-        self._clock, self._spent, self._verbose = clock, spent, verbose
-        self._mark, self._used, self._ranks = Spent(0.0, None), 0, list[Throughput]()
-        self._staleness: float | None = None
-        self._running: dict[str, Any] = dict(found.running) if found else {}
-        self._remarked, self._polls, self._share = False, Polls(), 1.0
+        self._leads, self._checkpoints, self._stop = comm.rank == 0, checkpoints, stop
+        self._shared_callbacks, self._make_leader_callbacks = callbacks, make_leader_callbacks
+        self._clock = comm.clock if virtual else None
+        self._time_spent = time_spent(comm) if collect_throughput else None
+        progress, folder = checkpoints.restored and checkpoints.restored.progress, checkpoints.folder
+        self.finished: list[dict[str, Any]] = list(progress.finished) if progress else []
+        self._running: dict[str, Any] = dict(progress.running) if progress else {}
         self.earlier_seconds: float = sum(task["seconds"] for task in (*self.finished, self._running) if task)
-        self._began = self._saved_at = time.monotonic()
+        recorded = Extent(progress.recorded_bytes, progress.recorded_sha256) if progress else None
+        self._recorder = Recorder(folder.steps, recorded) if self._leads and folder else None
+        self._leader_recorder: list[Any] | None = None  # the last state that the leader has sent
+        self._callbacks = self._create_callbacks() if self._leads else []
+        self._evaluators = [one for one in callbacks if type(one).evaluate is not Callback.evaluate]
+        self._paused_fraction = 1.0
+        self._folder_lock = ExitStack()
+        self._task, self._polls = TaskInfo("", 0, 0), Polls()
+        self._spent_before, self._examples = Spent(0.0, None), 0
+        self._throughput: tuple[Throughput, ...] = ()
+        self._staleness: float | None = None
+        self._warned = False
+        self._began = time.monotonic()
+
+    def _create_callbacks(self) -> list[Callback]:
+        return [*([self._recorder] if self._recorder else []), *self._shared_callbacks, *self._make_leader_callbacks()]
 
     @property
     def model(self) -> dict[str, Tensor]:
-        """The whole model's tensors from the checkpoint; empty in a new run."""
-        return self._found.model if self._found else {}
+        """The model's tensors from the checkpoint; empty in a new run."""
+        return self._checkpoints.restored.model if self._checkpoints.restored else {}
+
+    @contextmanager
+    def evaluating(self, evaluator: Callback | None, paused_fraction: float) -> Iterator[None]:
+        """Evaluate each epoch with `evaluator` first, for the duration of the block. All ranks must do the same.
+
+        Args:
+            evaluator: Its `evaluate` method is called on the leader.
+            paused_fraction: The fraction of the workers that wait during an evaluation. That fraction of its time is
+                not counted as training time.
+        """
+        others, self._paused_fraction = self._evaluators, paused_fraction
+        self._evaluators = [evaluator, *others] if evaluator else others
+        try:
+            yield
+        finally:
+            self._evaluators = others
+
+    def judges(self) -> bool:
+        return bool(self._evaluators)
 
     def is_finished(self, task: str) -> bool:
-        """Whether the task of this name was finished before."""
         return any(summary["task"] == task for summary in self.finished)
 
     def restored(self, task: str) -> TaskState | None:
-        """Where the task of this name stopped before, if it did."""
-        return self._found.state if self._found and self._running.get("task") == task else None
+        checkpoint = self._checkpoints.restored
+        return checkpoint.state if checkpoint and self._running.get("task") == task else None
 
     def begin(self, task: str, epochs: int, steps: int, done: int) -> None:
-        """Start a summary and a bar."""
         if self._running.get("task") != task:
             self._running = {"task": task, "epochs": 0, "quantity": "", "error": None, "examples": 0, "seconds": 0.0}
             if self._clock:
                 self._running |= {"virtual_began": self._clock(), "virtual_seconds": 0.0}
         self._began = time.monotonic() - self._running["seconds"]
-        self._set_mark()
-        self._extent, self._polls = (epochs, steps), Polls()
-        self._display.start(task, epochs, steps, done)
-        position = (self.restored(task) or TaskState()).position
-        self._share = 1 - position / max(steps, 1)  # of the epoch, that is made now
-        for index in range(position):
-            self._display.on_step(Step(index, done, 0.0, 0))
-
-    def account(self) -> dict[str, Any]:
-        """What another rank must know to keep this run's journal in the place of this one."""
-        return {"running": self._running, "recorded": self._recorder.account() if self._recorder else None}
-
-    def succeed(self, account: dict[str, Any]) -> None:
-        """Know what the `account` of the rank that leads tells."""
-        if not self._leads:
-            self._running, self._recorded = account["running"], account["recorded"]
-
-    def lead(self) -> None:
-        """Keep the journal in the place of a rank that has died, if this one does not yet."""
-        if self._leads:
-            return
-        self._leads = True
-        if self._folder:
-            with suppress(UsageError):  # where all ranks are of one process, that holds it
-                self._hold.enter_context(self._folder.held())
-        if self._folder and self._recorded:
-            self._recorder = Recorder.succeeding(self._folder.steps, self._recorded)
-            self._checkpoints = Checkpoints(self._folder.checkpoints, newest(self._folder.checkpoints))
-        self.records = [*([self._recorder] if self._recorder else []), *self.more_records()]
-        self._display = self._given.speak() if isinstance(self._given, Standby) else self._given
-        self._display.say("the rank that showed this has died, and another one goes on in its place")
-        if self._running:
-            self._display.start(self._running["task"], *self._extent, self._running["epochs"])
+        self._reset_throughput()
+        self._task = TaskInfo(task, epochs, steps, done, (self.restored(task) or TaskState()).position)
+        self._polls = Polls()
+        for callback in self._callbacks:
+            callback.on_task_begin(self._task)
 
     def on_step(self, step: Step) -> None:
-        """Record it, and move the bar."""
-        self._used += step.examples
-        for record in self.records:
-            record.step(self._running["task"], step)
-        self._display.on_step(step)
+        self._examples += step.examples
+        for callback in self._callbacks:
+            callback.on_step(self._running["task"], step)
 
     def meet(self, comm: Communicator) -> None:
-        """Have all ranks tell what they did since the last time, if they are to."""
-        if not self._spent:
+        """Gather each rank's throughput since the last epoch, if it is collected."""
+        if not self._time_spent:
             return
-        now, before = self._spent(), self._mark
+        now, before = self._time_spent(), self._spent_before
         waiting = None if now.waiting is None else now.waiting - (before.waiting or 0.0)
-        own: Json = [self._used, now.working - before.working, waiting]
-        told = cast(list[tuple[int, float, float | None]] | None, offstage(comm).gather(own))
-        self._set_mark()
-        if told is not None:
-            self.on_throughput([Throughput(rank, *each) for rank, each in enumerate(told)])
+        local: Json = [self._examples, now.working - before.working, waiting]
+        gathered = cast(list[tuple[int, float, float | None]] | None, offstage(comm).gather(local))
+        self._reset_throughput()
+        if gathered is not None:
+            self.on_throughput([Throughput(rank, *values) for rank, values in enumerate(gathered)])
 
     def on_throughput(self, each: Sequence[Throughput], staleness: float | None = None) -> None:
-        """Keep it for the epoch that it belongs to, if anybody asked."""
-        if self._spent:
-            self._ranks, self._staleness = list(each), staleness
+        if self._time_spent:
+            self._throughput, self._staleness = tuple(each), staleness
 
-    def _set_mark(self) -> None:
-        self._mark, self._used = self._spent() if self._spent else Spent(0.0, None), 0
+    def _reset_throughput(self) -> None:
+        self._spent_before, self._examples = self._time_spent() if self._time_spent else Spent(0.0, None), 0
 
     def on_epoch(self, report: EpochReport) -> bool:
-        """Record it, and bring the figures up to date; whether a record wants the task to end with it."""
+        """Update the task's summary and call the callbacks. Return whether one of them ends the task."""
         self._running["epochs"] = report.epoch + 1
         self._running["quantity"], self._running["error"] = report.quantity, report.error
         self._running["examples"] += report.examples
         if report.figures:
             self._running["figures"] = report.figures
-        if report.remark and self._leads and not self._remarked:
-            self._remarked = True
+        if report.remark and self._leads and not self._warned:
+            self._warned = True
             notice(f"{report.task} is {report.remark}.")
         self._running["seconds"] = time.monotonic() - self._began
-        more: dict[str, Any] = {}
-        wishes: list[object] = []
         if self._clock:
             self._running["virtual_seconds"] = self._clock() - self._running["virtual_began"]
-            more["virtual_clock"] = self._clock()
-        if self._staleness is not None:
-            more["staleness"] = round(self._staleness, 6)
-        if self._leads:
-            if self.judges():
-                began = time.monotonic()
-                more |= self.test(report) if self.test else {}
-                more |= {"metrics": self.metrics()} if self.metrics else {}
-                self._began += self.pausing * (time.monotonic() - began)
-            wishes = [record.epoch(report, self._running["seconds"], more, self._ranks) for record in self.records]
-            if any(wishes):
-                enders = (record for record, wish in zip(self.records, wishes, strict=True) if wish)
-                self._running[TIME_LIMIT] = all(isinstance(record, TimeLimit) for record in enders)
-            if "log_likelihood" in more:
-                self._display.say(
-                    f"{report.task}: epoch {report.epoch + 1}, log-likelihood {more['log_likelihood']:.2f}"
-                )
-            if self._verbose:
-                self._display.on_ranks(self._ranks)
-            made, self._share = round(self._share * report.examples), 1.0
-            self._display.on_epoch(replace(report, last=report.last or any(wishes), examples=made))
-        self._ranks, self._staleness = [], None
+        should_stop = self._leads and self._call_epoch_callbacks(report)
+        self._throughput, self._staleness = (), None
         self._polls.begin_epoch()
-        return any(wishes)
+        return should_stop
+
+    def _call_epoch_callbacks(self, report: EpochReport) -> bool:
+        epoch = replace(
+            Epoch.from_report(report, self._running["seconds"]),
+            virtual_clock=self._clock() if self._clock else None,
+            staleness=None if self._staleness is None else round(self._staleness, 6),
+            workers=self._throughput,
+        )
+        for evaluator in self._evaluators:
+            began = time.monotonic()
+            epoch = evaluator.evaluate(epoch)
+            self._began += self._paused_fraction * (time.monotonic() - began)
+            if not isinstance(epoch, Epoch):
+                raise UsageError(f"{type(evaluator).__name__}.evaluate returned {epoch!r}. Return the Epoch.")
+        stoppers = []
+        for callback in self._callbacks:
+            answer = callback.on_epoch(epoch)
+            # A number does not count: it is what a lambda that writes to a file returns.
+            if isinstance(answer, bool | np.bool_ | Tensor) and answer:
+                stoppers.append(callback)
+                epoch = replace(epoch, last=True)
+        if stoppers:
+            self._running[TIME_LIMIT] = all(isinstance(callback, TimeLimit) for callback in stoppers)
+        return bool(stoppers)
 
     def on_traffic(self, traffic: dict[str, Any]) -> None:
-        """Record it, and put it into the task's summary.
-
-        A task that had ended when this process began has nothing new to tell: that was recorded then.
-        """
         if "traffic" in self._running and not traffic["examples"]["computed"]:
-            return
+            return  # the task had ended before the run was resumed, and its traffic was recorded then
         self._running["traffic"] = traffic
-        for record in self.records:
-            record.traffic(self._running["task"], traffic)
+        for callback in self._callbacks:
+            callback.on_traffic(self._running["task"], traffic)
 
-    def judges(self) -> bool:
-        """Where the test error, or another figure, is wanted after each epoch."""
-        return self.test is not None or self.metrics is not None
+    def end(self) -> None:
+        self.finished.append(self._running)
+        self._running = {}
+        for callback in self._callbacks:
+            callback.on_task_end(self.finished[-1]["task"])
+
+    def note_kept(self, epoch: int) -> None:
+        """Record that the last finished task kept the weights of `epoch`, counted from 0."""
+        self.finished[-1]["kept_epoch"] = epoch + 1
+
+    def close(self) -> None:
+        """Call `on_train_end` of every callback, even if one of them raises."""
+        with ExitStack() as stack:
+            for callback in reversed(self._callbacks):
+                stack.callback(callback.on_train_end)
 
     def checkpoint_due(self) -> bool:
-        """After `checkpoint_seconds`, by the clock of rank 0."""
-        return (
-            self._leads
-            and self._checkpoints is not None
-            and time.monotonic() - self._saved_at >= self._checkpoint_seconds
-        )
+        return self._leads and self._checkpoints.is_due()
 
     def stop_signal(self) -> int:
-        """The signal that this process has had, or 0."""
-        return self._flag.signal_number
+        return self._stop.signal_number
 
-    def poll(self, comm: Communicator) -> tuple[int, bool]:
-        """See `Polling`. Never in virtual time, where waiting for the others would count."""
-        if self._checkpoints is None or self._clock or not self._polls.is_due():
+    def poll_requests(self, comm: Communicator) -> tuple[int, bool]:
+        # Never in virtual time, where waiting for the other ranks would count.
+        if self._checkpoints.folder is None or self._clock or not self._polls.is_due():
             return 0, False
-        wishes = torch.tensor([self.stop_signal(), self.checkpoint_due(), self._polls.long, -self._polls.proposal()])
-        self._agree(wishes, comm)
-        signal_number, due, long, interval = wishes.tolist()
+        requests = torch.tensor([self.stop_signal(), self.checkpoint_due(), self._polls.long, -self._polls.proposal()])
+        self._reduce_requests(requests, comm)
+        signal_number, due, long, interval = requests.tolist()
         self._polls.interval = -interval
         return (signal_number, bool(due)) if long else (0, False)
 
-    def _agree(self, wishes: Tensor, comm: Communicator) -> None:
-        offstage(comm).allreduce(wishes, "max")
+    def _reduce_requests(self, requests: Tensor, comm: Communicator) -> None:
+        offstage(comm).allreduce(requests, "max")
 
     def save(self, state: TaskState, comm: Communicator) -> None:
-        """Write a checkpoint with all ranks of `comm`, if there is a folder for it."""
-        if self._checkpoints is None:
+        if self._checkpoints.folder is None:
             return
         virtual = virtual_time(comm) if self._clock else None
         world = [list(account) for account in virtual.accounts()] if virtual else None
         recorded = self._recorder.flush() if self._recorder else Extent(0, "")
         running = self._running | ({"ended": True} if state.ended else {})
-        began = time.monotonic()
         if state.position:
-            running |= {"position": state.position, "seconds": began - self._began}
+            running |= {"position": state.position, "seconds": time.monotonic() - self._began}
         progress = Progress(
             running, list(state.errors), state.steps, self.finished, recorded.length, recorded.sha256, world
         )
-        self._checkpoints.save(progress, self._model(), state, offstage(comm))
-        self._saved_at = time.monotonic()
-        if state.position and self._leads and self._saved_at - began > max(1.0, self._checkpoint_seconds / 4):
-            notice("checkpoints take more than a fifth of the time: raise the option checkpoint-seconds.")
+        self._checkpoints.save(progress, state, offstage(comm), warn_if_slow=self._leads)
 
-    def note_kept(self, epoch: int) -> None:
-        """That the task which has ended last leaves the weights of `epoch`, counted from 0."""
-        self.finished[-1]["kept_epoch"] = epoch + 1
+    def failover_state(self) -> dict[str, Any]:
+        return {"running": self._running, "recorded": self._recorder.state() if self._recorder else None}
 
-    def end(self) -> None:
-        """Close the running task's summary."""
-        self.finished.append(self._running)
-        self._running = {}
+    def load_failover_state(self, state: dict[str, Any]) -> None:
+        if not self._leads:
+            self._running, self._leader_recorder = state["running"], state["recorded"]
 
-    def close(self) -> None:
-        """Bring the records to the disk."""
-        for record in self.records:
-            record.flush()
-
-
-def _check_fits(
-    saved: dict[str, Tensor], model: dict[str, Tensor], folder: RunFolder, may_change: Callable[[str], bool]
-) -> None:
-    then, now = ({name: (t.shape, t.dtype) for name, t in tensors.items()} for tensors in (saved, model))
-    # An entry of extra state is stored under one of two names, depending on whether it is a tensor.
-    replaced = {name.removesuffix(ENCODED) for name in then if may_change(name)}
-    names = (name for name in then.keys() | now.keys() if name.removesuffix(ENCODED) not in replaced)
-    differing = sorted(name for name in names if then.get(name) != now.get(name))
-    if differing:
-        raise CheckpointError(
-            f"the checkpoints in {folder.path} are of another model ({differing[0]} differs): "
-            "put the model's code back as it was, or start the run anew."
-        )
+    def take_over(self) -> None:
+        if self._leads:
+            return
+        self._leads = True
+        if folder := self._checkpoints.folder:
+            with suppress(UsageError):  # if all ranks are in one process, it holds the lock already
+                self._folder_lock.enter_context(folder.held())
+            if self._leader_recorder:
+                self._recorder = Recorder.from_state(folder.steps, self._leader_recorder)
+                self._checkpoints.continue_after_newest()
+        self._callbacks = self._create_callbacks()
+        logger.info("the rank that showed this has died, and another one goes on in its place")
+        if self._running:
+            task = replace(
+                self._task, name=self._running["task"], completed_epochs=self._running["epochs"], completed_steps=0
+            )
+            for callback in self._callbacks:
+                callback.on_task_begin(task)

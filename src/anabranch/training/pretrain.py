@@ -31,7 +31,6 @@ from anabranch.objectives.layerwise import contrastive_divergence, denoising
 from anabranch.objectives.likelihood import start_at
 from anabranch.seeding import derive_seed
 from anabranch.strategies import (
-    EpochReport,
     Journal,
     Shard,
     Staged,
@@ -44,15 +43,17 @@ from anabranch.strategies import (
 )
 from anabranch.strategies.shard import Renewed, rows_in, taken_each
 from anabranch.strategies.task import Measure
+from anabranch.training.callback import Callback, Epoch
 from anabranch.training.config.phase import Draw
 from anabranch.training.placed import placed
 from anabranch.types import Batch
+from anabranch.utils.status import logger
 
 _ROUGHLY = {"steps": 1000, "most_exact": 20, "checked": False}
 
 
-class LikelihoodWatch:
-    """Estimates it after the first and the last of a layer's `epochs`, and after `each` so many."""
+class LikelihoodWatch(Callback):
+    """A callback that estimates the log-likelihood after a layer's first and last epoch, and every `each` epochs."""
 
     def __init__(self, dbn: DBN, dataset: Dataset, each: int, epochs: int) -> None:
         self._dbn, self._dataset, self._each, self._epochs = dbn, dataset, each, epochs
@@ -76,10 +77,12 @@ class LikelihoodWatch:
 
         return measure
 
-    def after_epoch(self, report: EpochReport) -> dict[str, float]:
-        """That of the test part, for the record, if it is due."""
-        found = self._of(self._dataset.test) if report.last or self._due(report.epoch + 1) else math.nan
-        return {} if math.isnan(found) else {"log_likelihood": found}
+    def evaluate(self, epoch: Epoch) -> Epoch:
+        value = self._of(self._dataset.test) if epoch.last or self._due(epoch.number) else math.nan
+        if math.isnan(value):
+            return epoch
+        logger.info(f"{epoch.task}: epoch {epoch.number}, log-likelihood {value:.2f}")
+        return replace(epoch, log_likelihood=value)
 
     def _due(self, epoch: int) -> bool:
         return epoch in (1, self._epochs) or epoch % self._each == 0

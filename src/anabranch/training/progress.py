@@ -1,41 +1,35 @@
-"""What a person sees while a run goes: a bar a task on a terminal, in a notebook a line that changes, elsewhere lines.
-
-Rank 0 alone shows it.
-"""
+"""Progress displays: bars on a terminal, one changing line in a notebook, and plain lines elsewhere."""
 
 import os
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from statistics import median
-from typing import Protocol, TypeVar
+from typing import TypeVar
 
 from rich.console import Console, RenderableType
-from rich.progress import BarColumn, Progress, SpinnerColumn, TaskID, TextColumn, TimeRemainingColumn
+from rich.progress import BarColumn, Progress, SpinnerColumn, TextColumn, TimeRemainingColumn
 from rich.text import Text
 
-from anabranch.strategies import EpochReport, Throughput
+from anabranch.strategies import Throughput
+from anabranch.training.callback import Callback, Epoch, TaskInfo
 from anabranch.types import Step
 from anabranch.utils.formatting import counted
 from anabranch.utils.launch import TERMINAL
 from anabranch.utils.launch_info import on_terminal, started_ranks
 from anabranch.utils.output import safe_stdout, say
 
-# What a person sees of the ranks of a run: who is fast, who is slow, and who waits, in 80 columns.
-#
-#     4 ranks: fastest 3 (12,345/s), median 11,000/s, slowest 1 (4,321/s)
-#       rank    0  ━━━━━━━━━━━━━━━━━━━━━━━━━━━          11,000/s  waited  58%
-#       …
-#
-# Samples a second of a rank's working time, so that a slow rank shows although all go in step; what it waited for
-# others, or for bytes, is the rest.
-
-
 LISTED = 8  # ranks with a line of their own: all, or the slowest
 BAR = 30  # columns of the fastest rank's
 
 
 def rank_lines(each: Sequence[Throughput]) -> list[str]:
-    """The ranks in at most 1 + `LISTED` lines of at most 79 columns; none where nothing was told."""
+    """Describe the ranks' throughput in at most 1 + `LISTED` lines of at most 79 columns.
+
+    Rates are per second of working time, so that a slow rank stands out in synchronous training, too:
+
+        4 ranks: fastest 3 (12,345/s), median 11,000/s, slowest 1 (4,321/s)
+          rank    0  ━━━━━━━━━━━━━━━━━━━━━━━━━━━          11,000/s  waited  58%
+    """
     working = [one for one in each if one.examples]
     if not working:
         return []
@@ -78,140 +72,98 @@ def with_progress(items: Iterable[T], total: int, what: str, say: Callable[[str]
         yield item
 
 
-class Display(Protocol):
-    """Shows the course of tasks."""
+class Display(Callback):
+    """A callback that shows progress and prints status lines. This base class shows nothing.
 
-    def start(self, task: str, epochs: int, steps: int, done: int) -> None:
-        """A task of at most `epochs` epochs of `steps` steps begins; `done` epochs were made before."""
-        ...
+    Attributes:
+        verbose: Whether to show each rank's throughput after an epoch.
+    """
 
-    def on_step(self, step: Step) -> None:
-        """An update was made."""
-        ...
-
-    def on_epoch(self, report: EpochReport) -> None:
-        """An epoch has ended."""
-        ...
-
-    def on_ranks(self, each: Sequence[Throughput]) -> None:
-        """What each rank did in the epoch of which `on_epoch` tells next."""
-        ...
+    verbose = False
 
     def say(self, text: str) -> None:
-        """Show one line."""
-        ...
+        """Print a status line."""
+
+    def activate(self) -> "Display":
+        """Return the display to use now that this rank leads the run."""
+        return self
 
     def close(self) -> None:
-        """Leave the terminal as it was."""
-        ...
+        """Restore the terminal."""
 
 
-class Silence:
-    """Shows nothing: for the other ranks, and for tests."""
-
-    def start(self, task: str, epochs: int, steps: int, done: int) -> None:
-        """Nothing."""
-
-    def on_step(self, step: Step) -> None:
-        """Nothing."""
-
-    def on_epoch(self, report: EpochReport) -> None:
-        """Nothing."""
-
-    def on_ranks(self, each: Sequence[Throughput]) -> None:
-        """Nothing."""
-
-    def say(self, text: str) -> None:
-        """Nothing."""
-
-    def close(self) -> None:
-        """Nothing."""
+Silence = Display
 
 
-class Standby(Silence):
-    """Shows nothing until this rank must speak for all, because the one that did has died."""
+class Standby(Display):
+    """A display that shows nothing until its rank takes over from a failed leader."""
 
     def __init__(self) -> None:
-        self._display: Display = Silence()
+        self._active: Display | None = None
 
-    def speak(self) -> Display:
-        """What shows the course from now on."""
-        self._display = make_display()
-        return self._display
+    def activate(self) -> Display:
+        self._active = self._active or make_display()
+        return self._active
 
     def say(self, text: str) -> None:
-        """Show one line, if it speaks."""
-        self._display.say(text)
+        if self._active:
+            self._active.say(text)
 
     def close(self) -> None:
-        """Leave the terminal as it was."""
-        self._display.close()
+        if self._active:
+            self._active.close()
 
 
 class Rate:
-    """Examples a second of the running task, all ranks together, from the epochs that have ended."""
+    """The examples per second of all ranks since `task` began or resumed."""
 
-    def __init__(self) -> None:
+    def __init__(self, task: TaskInfo) -> None:
         self._began, self._examples = time.monotonic(), 0
+        self._fraction = 1 - task.completed_steps / max(task.steps_per_epoch, 1)  # of the next epoch that remains
 
     def update(self, examples: int) -> float:
-        """Count `examples` more; return the rate."""
-        self._examples += examples
+        """Add an epoch of `examples` and return the rate."""
+        self._examples += round(self._fraction * examples)
+        self._fraction = 1.0
         return self._examples / max(time.monotonic() - self._began, 1e-9)
 
 
-class Plain:
-    """A line an epoch, at most one every few seconds, and one at the end of each task."""
+class Plain(Display):
+    """A display that prints a line per epoch, at most every few seconds, and one at the end of each task."""
 
     pause = PLAIN_SECONDS
 
     def __init__(self, console: Console) -> None:
         self._console = console
-        self._next = 0.0
-        self._epochs, self._done, self._began = 0, 0, 0.0
-        self._rate = Rate()
-        self._ranks: Sequence[Throughput] = ()
 
-    def start(self, task: str, epochs: int, steps: int, done: int) -> None:
-        """Announce the task."""
-        size = f"{counted(epochs, 'epoch')} of {counted(steps, 'step')}"
-        self.say(f"{task}: up to {size}" + (f", {done} done before" if done else ""))
-        self._epochs, self._done, self._began = epochs, done, time.monotonic()
-        self._rate, self._next = Rate(), time.monotonic() + self.pause
+    def on_task_begin(self, task: TaskInfo) -> None:
+        size = f"{counted(task.max_epochs, 'epoch')} of {counted(task.steps_per_epoch, 'step')}"
+        done = f", {task.completed_epochs} done before" if task.completed_epochs else ""
+        self.say(f"{task.name}: up to {size}{done}")
+        self._task, self._began = task, time.monotonic()
+        self._rate, self._next = Rate(task), time.monotonic() + self.pause
 
-    def on_step(self, step: Step) -> None:
-        """Steps are too many for lines."""
-
-    def on_epoch(self, report: EpochReport) -> None:
-        """A line, if it is time for one."""
-        rate = self._rate.update(report.examples)
+    def on_epoch(self, epoch: Epoch) -> None:
+        rate = self._rate.update(epoch.examples)
         now = time.monotonic()
-        if now < self._next and not report.last:
+        if now < self._next and not epoch.last:
             return
         self._next = now + self.pause
-        made = report.epoch + 1
-        left = (now - self._began) / (made - self._done) * (self._epochs - made)
-        ending = "done" if report.last else f"{left:.0f} s left"
-        self._tell(
-            f"{report.task}: epoch {made}/{self._epochs}, {report.quantity} {report.error:.4g}, "
+        limit = self._task.max_epochs
+        left = (now - self._began) / (epoch.number - self._task.completed_epochs) * (limit - epoch.number)
+        ending = "done" if epoch.last else f"{left:.0f} s left"
+        self._print_progress(
+            f"{epoch.task}: epoch {epoch.number}/{limit}, {epoch.quantity} {epoch.error:.4g}, "
             f"{rate:,.0f} samples/s, {ending}"
         )
-        for line in rank_lines(self._ranks):
+        for line in rank_lines(epoch.workers if self.verbose else ()):
             self.say(line)
 
-    def on_ranks(self, each: Sequence[Throughput]) -> None:
-        """Keep it for the epoch's line."""
-        self._ranks = each
-
     def say(self, text: str) -> None:
-        """Print a line at once."""
         say(self._console, text)
         self._console.file.flush()
 
-    def close(self) -> None:
-        """Nothing to leave."""
-
-    def _tell(self, text: str) -> None:
+    def _print_progress(self, text: str) -> None:
         self.say(text)
 
 
@@ -232,7 +184,7 @@ class Rewritten(Plain):
             self._console.file.write("\n")
         self._written = 0
 
-    def _tell(self, text: str) -> None:
+    def _print_progress(self, text: str) -> None:
         self._console.file.write(f"\r{text.ljust(self._written)}")
         self._console.file.flush()
         self._written = len(text)
@@ -250,7 +202,7 @@ class _WithRanks(Progress):
             yield Text(line, no_wrap=True, overflow="crop")
 
 
-class Bars:
+class Bars(Display):
     """A bar a task, with epochs, error, rate and time left."""
 
     def __init__(self, console: Console) -> None:
@@ -264,40 +216,32 @@ class Bars:
             TimeRemainingColumn(elapsed_when_finished=True),
         )
         self._progress = _WithRanks(*columns, console=console, expand=True)
-        self._bar: TaskID | None = None
-        self._epochs, self._rate = 0, Rate()
 
-    def start(self, task: str, epochs: int, steps: int, done: int) -> None:
-        """Add a bar."""
+    def on_task_begin(self, task: TaskInfo) -> None:
         self._progress.start()
-        self._epochs, self._rate = epochs, Rate()
-        made = f"epoch {done}/{epochs}"
+        self._max_epochs, self._rate = task.max_epochs, Rate(task)
         self._bar = self._progress.add_task(
-            task, total=epochs * steps, completed=done * steps, epoch=made, error="", rate=""
+            task.name,
+            total=task.max_epochs * task.steps_per_epoch,
+            completed=task.completed_epochs * task.steps_per_epoch + task.completed_steps,
+            epoch=f"epoch {task.completed_epochs}/{task.max_epochs}",
+            error="",
+            rate="",
         )
 
-    def on_step(self, _step: Step) -> None:
-        """Move the bar."""
-        if self._bar is not None:
-            self._progress.advance(self._bar)
+    def on_step(self, task: str, step: Step) -> None:
+        self._progress.advance(self._bar)
 
-    def on_epoch(self, report: EpochReport) -> None:
-        """Fill in the figures."""
-        if self._bar is None:
-            return
-        made = report.epoch + 1
+    def on_epoch(self, epoch: Epoch) -> None:
+        self._progress.ranks = rank_lines(epoch.workers if self.verbose else ())
         self._progress.update(
             self._bar,
-            epoch=f"epoch {made}/{self._epochs}",
-            error=f"{report.quantity.split()[-1]} {report.error:.4g}",  # 80 columns have room for one word
-            rate=f"{self._rate.update(report.examples):,.0f}/s",
+            epoch=f"epoch {epoch.number}/{self._max_epochs}",
+            error=f"{epoch.quantity.split()[-1]} {epoch.error:.4g}",  # 80 columns have room for one word
+            rate=f"{self._rate.update(epoch.examples):,.0f}/s",
         )
-        if report.last:  # convergence may come before the last epoch
-            self._progress.update(self._bar, total=report.steps, completed=report.steps)
-
-    def on_ranks(self, each: Sequence[Throughput]) -> None:
-        """Show it below the bars."""
-        self._progress.ranks = rank_lines(each)
+        if epoch.last:  # convergence may come before the last epoch
+            self._progress.update(self._bar, total=epoch.steps, completed=epoch.steps)
 
     def say(self, text: str) -> None:
         """Print a line above the bars."""

@@ -14,19 +14,20 @@ import dataclasses
 import hashlib
 import json
 import os
-from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any
 
 from anabranch.errors import CheckpointError
-from anabranch.strategies import EpochReport, Throughput
+from anabranch.training.callback import Callback, Epoch
 from anabranch.types import Step
 from anabranch.utils.files import storage_error
 
 TOLD = 32  # of those that wait, at most, where another rank is told of them after every step
 WAITING = 1000  # steps that wait in memory, at most an epoch's: a line at a time would cost many times as much
 _PIECE = 1 << 20
+_ALWAYS_RECORDED = ("error", "loss", "examples", "steps", "learning_rate", "last", "quantity")
+_RECORDED_IF_MEASURED = ("virtual_clock", "staleness", "test_error", "test_loss", "log_likelihood")
 
 
 @dataclass(frozen=True)
@@ -37,34 +38,7 @@ class Extent:
     sha256: str
 
 
-class Record(Protocol):
-    """What rank 0's journal tells the course of a run to."""
-
-    def step(self, task: str, step: Step) -> None:
-        """One update of this rank."""
-        ...
-
-    def epoch(self, report: EpochReport, seconds: float, more: dict[str, Any], ranks: Sequence[Throughput]) -> object:
-        """One epoch of all ranks; a true value ends the task with it.
-
-        Args:
-            report: of it.
-            seconds: of wall-clock time since the task began.
-            more: other figures by their names.
-            ranks: what each of them did in it; empty where nobody asked.
-        """
-        ...
-
-    def traffic(self, task: str, traffic: dict[str, Any]) -> None:
-        """The traffic of a task whose workers went at their own pace."""
-        ...
-
-    def flush(self) -> object:
-        """Bring everything to where it belongs."""
-        ...
-
-
-class Recorder:
+class Recorder(Callback):
     """Appends to `steps.jsonl`. What lies beyond `kept`, from a run that broke off, is cut away.
 
     The file is open only while lines are written, so that a run may end by any exception and leave nothing open.
@@ -84,30 +58,30 @@ class Recorder:
         except OSError as error:
             raise storage_error(path, error) from error
 
-    def step(self, task: str, step: Step) -> None:
-        """One update of this rank."""
+    def on_step(self, task: str, step: Step) -> None:
         self._waiting.append((task, step))
         if len(self._waiting) >= WAITING:
             self._write(to_disk=False)
 
-    def epoch(self, report: EpochReport, seconds: float, more: dict[str, Any], ranks: Sequence[Throughput]) -> None:
-        """See `Record`."""
-        self._write(_encoded(epoch_line(report, seconds, more, ranks)), to_disk=False)
+    def on_epoch(self, epoch: Epoch) -> None:
+        self._write(_encoded(epoch_line(epoch)), to_disk=False)
 
-    def traffic(self, task: str, traffic: dict[str, Any]) -> None:
-        """The traffic of a task whose workers went at their own pace."""
+    def on_train_end(self) -> None:
+        self.flush()
+
+    def on_traffic(self, task: str, traffic: dict[str, Any]) -> None:
         self._write(_encoded({"kind": "traffic", "task": task} | traffic), to_disk=False)
 
     @classmethod
-    def succeeding(cls, path: Path, account: list[Any]) -> "Recorder":
-        """That of a rank which has died, whose last `account` this is. What it wrote after that is cut away."""
-        length, digest, waiting = account
-        found = cls(path, Extent(length, digest))
-        found._waiting = [(task, Step(*step)) for task, *step in waiting]
-        return found
+    def from_state(cls, path: Path, state: list[Any]) -> "Recorder":
+        """Continue from the last `state` of a failed rank's recorder. Anything that it wrote later is cut off."""
+        length, digest, pending = state
+        recorder = cls(path, Extent(length, digest))
+        recorder._waiting = [(task, Step(*step)) for task, *step in pending]
+        return recorder
 
-    def account(self) -> list[Any]:
-        """How much is written, and the steps that wait."""
+    def state(self) -> list[Any]:
+        """Return the length and checksum of the file, and the steps that are not written yet."""
         if len(self._waiting) >= TOLD:
             self._write(to_disk=False)
         waiting = [[task, *dataclasses.astuple(step)] for task, step in self._waiting]
@@ -138,19 +112,19 @@ class Recorder:
         self._digest.update(content)
 
 
-def epoch_line(
-    report: EpochReport, seconds: float, more: dict[str, Any], ranks: Sequence[Throughput]
-) -> dict[str, Any]:
-    """The line of an epoch: see `Record.epoch`."""
-    line = {"kind": "epoch"} | dataclasses.asdict(report) | more
-    del line["remark"]  # which is said at once, and of a run that goes on later
-    if not report.figures:
-        del line["figures"]
-    known = [(rank.working, rank.waiting) for rank in ranks if rank.waiting is not None]
-    whole = sum(working + waiting for working, waiting in known)
-    if whole:
-        line["waiting"] = round(sum(waiting for _, waiting in known) / whole, 6)
-    return line | {"seconds": round(seconds, 4)}
+def epoch_line(epoch: Epoch) -> dict[str, Any]:
+    """Return the line of `steps.jsonl` for an epoch. Values that were not measured are omitted."""
+    line: dict[str, Any] = {"kind": "epoch", "task": epoch.task, "epoch": epoch.number - 1}
+    line |= {name: getattr(epoch, name) for name in _ALWAYS_RECORDED}
+    if epoch.figures:
+        line["figures"] = dict(epoch.figures)
+    line |= {name: value for name in _RECORDED_IF_MEASURED if (value := getattr(epoch, name)) is not None}
+    if epoch.metrics:
+        line["metrics"] = dict(epoch.metrics)
+    times = [(rank.working, rank.waiting) for rank in epoch.workers if rank.waiting is not None]
+    if total := sum(working + waiting for working, waiting in times):
+        line["waiting"] = round(sum(waiting for _, waiting in times) / total, 6)
+    return line | {"seconds": round(epoch.seconds, 4)}
 
 
 def _step_line(task: str, step: Step) -> dict[str, Any]:

@@ -7,8 +7,6 @@ The strategy runs over a team: those ranks, one of each replica, that have the s
         second parts               1           3           5         a team
 """
 
-from collections.abc import Callable
-from functools import partial
 from typing import Any, Protocol
 
 from torch import Tensor, nn
@@ -20,8 +18,6 @@ from anabranch.models.parallel.team_sync import Concerted
 from anabranch.models.state import is_not_a_parameter, load_state_tensors, state_tensors
 from anabranch.training.journal import RunJournal
 from anabranch.training.run import ResolvedRun
-
-Tensors = Callable[[], dict[str, Tensor]]
 
 
 class ModelReplica(Protocol):
@@ -35,6 +31,10 @@ class ModelReplica(Protocol):
 
     def journal(self, *args: Any, **options: Any) -> RunJournal:
         """As `RunJournal`, for this rank."""
+        ...
+
+    def may_change(self, name: str) -> bool:
+        """Return whether training may create or resize the model's tensor of this name."""
         ...
 
     def tensors(self) -> dict[str, Tensor]:
@@ -77,7 +77,10 @@ class Undivided:
 
     def journal(self, *args: Any, **options: Any) -> RunJournal:
         """A plain one."""
-        return RunJournal(*args, **options, may_change=partial(is_not_a_parameter, self._model))
+        return RunJournal(*args, **options)
+
+    def may_change(self, name: str) -> bool:
+        return is_not_a_parameter(self._model, name)
 
     def tensors(self) -> dict[str, Tensor]:
         """Parameters and buffers."""

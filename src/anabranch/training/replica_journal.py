@@ -3,7 +3,7 @@
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Protocol, cast
+from typing import Any, Protocol, cast
 
 import torch
 from torch import Tensor, nn
@@ -37,10 +37,12 @@ class ReplicaJournal(RunJournal):
         parts: of the task so named this rank's part, and the whole, which the very first rank keeps up to date.
     """
 
-    def __init__(self, replica: Communicator, room: Path | None, *args: object, **options: object) -> None:
-        super().__init__(*args, **options, speaks=replica.rank == 0)  # type: ignore[arg-type]
+    def __init__(
+        self, replica: Communicator, team: Communicator, room: Path | None, *args: Any, **options: Any
+    ) -> None:
+        super().__init__(*args, **options)
         self.parts: dict[str, tuple[CheckpointPart, nn.Module]] = {}
-        self._replica, self._first = offstage(replica), args[1] == 0
+        self._replica, self._first = offstage(replica), team.rank == 0
         self._room = partial(mapped, folder=room)
 
     def restored(self, task: str) -> TaskState | None:
@@ -134,9 +136,9 @@ class ReplicaJournal(RunJournal):
                 tensors[f"{_OWN.format(rank)}{name}" if name in tensors else name] = room
         return tensors
 
-    def _agree(self, wishes: Tensor, comm: Communicator) -> None:
-        super()._agree(wishes, comm)
-        self._replica.allreduce(wishes, "max")
+    def _reduce_requests(self, requests: Tensor, comm: Communicator) -> None:
+        super()._reduce_requests(requests, comm)
+        self._replica.allreduce(requests, "max")
 
     def _agreed(self, value: int) -> int:
         room = torch.tensor([int(value)])

@@ -26,7 +26,6 @@ from anabranch.training.config.model import ModelDescription
 from anabranch.training.config.schema import Config
 from anabranch.training.plans import Phase
 from anabranch.training.pretrain import Pretraining
-from anabranch.training.record import Record
 from anabranch.training.supervise import Supervision
 
 C = TypeVar("C", bound=Communicator)
@@ -45,7 +44,6 @@ class UserObjects:
         build: makes each rank's model.
         loss: of a network, in place of its cross-entropy.
         classifies: whether a network's largest output is the class.
-        records: what rank 0 tells the course of the run to.
         finished: called on every rank at the end, with all that live, its model, what classifies in the end
             (if anything does), and at rank 0 the summary.
         metrics: further figures of the test part, by their names.
@@ -57,7 +55,6 @@ class UserObjects:
     build: Build = build_model
     loss: Loss | None = None
     classifies: bool = True
-    records: Sequence[Record] = ()
     finished: Callable[[Communicator, nn.Module, nn.Module | None, dict[str, Any] | None], None] = _nothing
     metrics: Mapping[str, Metric] = field(default_factory=dict)
     replicas: Sequence[tuple[nn.Module, Loss | None]] = ()

@@ -1,48 +1,33 @@
-"""What follows a run from epoch to epoch beside its record: Weights & Biases, MLflow, a time limit."""
+"""Callbacks for Weights & Biases, MLflow and the time limit."""
 
 import importlib
 import importlib.util
 import itertools
 import re
 import sys
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import Any, Protocol
 
 from anabranch.errors import Interrupted, UsageError, flag
-from anabranch.strategies import EpochReport, Throughput
+from anabranch.training.callback import Callback, Epoch
 from anabranch.training.config.schema import TERMS, Config
 from anabranch.training.eventfiles import FIGURES, task_tag
 from anabranch.training.record import epoch_line
-from anabranch.types import Step
 from anabranch.utils.notices import notice
 
 
-class _OfEpochs:
-    """A `Record` of nothing else."""
-
-    def step(self, task: str, step: Step) -> None:
-        pass
-
-    def traffic(self, task: str, traffic: dict[str, Any]) -> None:
-        pass
-
-    def flush(self) -> None:
-        pass
-
-
-class TimeLimit(_OfEpochs):
-    """Ends each task with the last epoch that fits into so many `seconds`, or else with its first."""
+class TimeLimit(Callback):
+    """A callback that ends each task with the last epoch that fits into `seconds`, or else with its first."""
 
     def __init__(self, seconds: float) -> None:
         self._seconds = seconds
 
-    def epoch(self, report: EpochReport, seconds: float, more: dict[str, Any], ranks: Sequence[Throughput]) -> bool:  # noqa: ARG002
-        """See `Record`."""
-        over = not report.last and seconds * (report.epoch + 2) / (report.epoch + 1) > self._seconds
-        if over:
-            notice(f"the time limit ends {report.task} after epoch {report.epoch + 1}.")
-        return over
+    def on_epoch(self, epoch: Epoch) -> bool:
+        should_stop = not epoch.last and epoch.seconds * (epoch.number + 1) / epoch.number > self._seconds
+        if should_stop:
+            notice(f"the time limit ends {epoch.task} after epoch {epoch.number}.")
+        return should_stop
 
 
 def check_tracker(name: str) -> None:
@@ -55,7 +40,7 @@ def check_tracker(name: str) -> None:
         raise UsageError(f"{flag('track', name)} needs that package: pip install {name}")
 
 
-class Tracker(_OfEpochs):
+class Tracker(Callback):
     """Logs to the run of wandb or mlflow that the program has opened, or else to a new one."""
 
     def __init__(self, name: str, config: Config) -> None:
@@ -74,16 +59,15 @@ class Tracker(_OfEpochs):
         except Exception as error:
             notice(f"{self._name} did not store the options ({error!r}). Epochs are still logged.")
 
-    def epoch(self, report: EpochReport, seconds: float, more: dict[str, Any], ranks: Sequence[Throughput]) -> None:
-        """See `Record`."""
-        line = epoch_line(report, seconds, more, ranks)
+    def on_epoch(self, epoch: Epoch) -> None:
+        line = epoch_line(epoch)
         figures = line.get("metrics", {}) | {name: line.get(name) for name in (*FIGURES, "seconds")}
-        named = {f"{task_tag(report.task)}/{name}": value for name, value in figures.items() if value is not None}
+        named = {f"{task_tag(epoch.task)}/{name}": value for name, value in figures.items() if value is not None}
         if self._service and not self._failed:
             with self._stop_on_error():
-                self._service.log_metrics(named, report.epoch + 1)
+                self._service.log_metrics(named, epoch.number)
 
-    def flush(self) -> None:
+    def on_train_end(self) -> None:
         """End the run if it was opened here. Called in a `finally` block, where a training error is visible."""
         error = sys.exception()
         service, self._service = self._service, None

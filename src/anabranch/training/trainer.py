@@ -1,17 +1,16 @@
-"""A run from data to results, as each rank executes it: pretraining, fine-tuning, evaluation, files."""
+"""The training driver: it starts the ranks of a run on a backend, and runs the phases on each of them."""
 
 import math
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing, contextmanager, nullcontext
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 
 import torch
-from torch import nn
 
-from anabranch.comm.abilities import offstage, time_spent, virtual_time
+from anabranch.comm.abilities import offstage, virtual_time
 from anabranch.comm.base import Communicator, Feature
 from anabranch.comm.staging import reaching
 from anabranch.comm.tensors import share_tensors
@@ -22,334 +21,320 @@ from anabranch.models.parallel.network import SplitNetwork
 from anabranch.models.state import ModuleState, unfreeze_trained
 from anabranch.objectives.evaluation.classification import AgainstGuessing, loss_of_guessing
 from anabranch.objectives.sharing import share_state
-from anabranch.strategies import Hosting, Shard, Staged, Strategy, as_it_is
+from anabranch.strategies import Hosting, Shard, Strategy
 from anabranch.strategies.admm_parts import memory
-from anabranch.strategies.task import OBJECTIVE
+from anabranch.strategies.parameter_server.meeting import together
+from anabranch.strategies.task_state import OBJECTIVE
+from anabranch.training.backend import Backend, ProcessBackend
+from anabranch.training.callback import Callback
+from anabranch.training.checkpoint import CheckpointManager
+from anabranch.training.conclusion import conclude_run, move_to_cpu
 from anabranch.training.config.defaults import TRIAL
 from anabranch.training.config.phase import PhaseOptions
+from anabranch.training.config.schema import Config
 from anabranch.training.data import same_data
-from anabranch.training.data_servers import Prefetcher, Read, as_they_are, examples, prefetched, with_data_servers
+from anabranch.training.data_servers import Prefetcher, examples, prefetched, with_data_servers
 from anabranch.training.divided import Divided
-from anabranch.training.evaluator import Examination
+from anabranch.training.evaluator import EpochEvaluation, Evaluator
 from anabranch.training.eventfiles import EventFiles
 from anabranch.training.folder import RunFolder
-from anabranch.training.gallery import write_gallery
 from anabranch.training.journal import RunJournal
 from anabranch.training.placed import placed
 from anabranch.training.plans import FINE_TUNING, TRAINING, Phase, taking_part
 from anabranch.training.pretrain import LikelihoodWatch, pretrain
 from anabranch.training.progress import Display
-from anabranch.training.record import Record
 from anabranch.training.replica import ModelReplica, Undivided
-from anabranch.training.roofline import with_speeds, works
 from anabranch.training.run import ResolvedRun, living, on_first, serving
-from anabranch.training.summary import describe_ranks, restore_finished, write_results
+from anabranch.training.summary import describe_ranks
 from anabranch.training.supervise import Supervision, supervise
 from anabranch.training.trackers import TimeLimit, Tracker
 from anabranch.training.weighting import packed
 from anabranch.utils import gpus
 from anabranch.utils.formatting import memory_text
 from anabranch.utils.signals import StopFlag
+from anabranch.utils.status import logger
 
 
 @dataclass(frozen=True)
 class Trainer:
-    """One rank's part of a run.
+    """The driver of a run: pretraining or supervised training, then fine-tuning, evaluation and result files.
 
     Attributes:
-        resolved: what is trained, on what and how.
-        folder: of the run; it exists. None: nothing is written.
-        display: rank 0 shows the course there.
-        flag: raised by signals.
-        staged: what the world makes of a task's objective.
-        timed: the communicator's clock tells virtual time, which goes into the record.
-        watched: after each epoch with labels rank 0 records the test error, too; the same on every rank.
-        read: what the world makes of the examples.
-        prefetcher: where this rank's minibatches come from, if it does not make them itself.
+        run: The resolved configuration, data and phases.
+        backend: Starts the ranks.
+        folder: The run's folder, which exists. With None nothing is written, and signals are left to the program.
+        display: Shows progress and status lines on the leading rank. It is closed at the end.
+        callbacks: The user's callbacks; the same on every rank.
+        test_each_epoch: Whether to evaluate after each supervised epoch even if the configuration does not ask for it.
+        stop: The flag that signals raise.
     """
 
-    resolved: ResolvedRun
-    folder: RunFolder | None
-    display: Display
-    flag: StopFlag
-    staged: Staged = as_it_is
-    timed: bool = False
-    watched: bool = False
-    read: Read = as_they_are
-    prefetcher: Prefetcher | None = None
+    run: ResolvedRun
+    backend: Backend = field(default_factory=Backend)
+    folder: RunFolder | None = None
+    display: Display = field(default_factory=Display)
+    callbacks: Sequence[Callback] = ()
+    test_each_epoch: bool = False
+    stop: StopFlag = field(default_factory=StopFlag)
 
-    def run(self, comm: Communicator) -> dict[str, Any] | None:
-        """Train, evaluate, and write the results; the summary at rank 0, None elsewhere.
+    def train(self) -> dict[str, Any]:
+        """Train on all ranks, and return the summary. It is empty in every process but the leading one.
 
         Raises:
-            AnabranchError: a GPU's memory is full.
-            DataError: the data are not those of the other ranks, or not those with which the run began.
-            DivergedError: a loss or weights are no longer finite.
-            Interrupted: a signal came; a checkpoint was written.
-            StorageError: a file cannot be written.
+            AnabranchError: A GPU's memory is full.
+            DataError: The data differ between ranks, or from those with which the run began.
+            DivergedError: A loss or the weights are no longer finite.
+            Interrupted: A signal arrived, and a checkpoint was written.
+            StorageError: A file cannot be written.
         """
-        own = self.resolved.of(comm.rank)
-        own = replace(own, dataset=same_data(own.dataset, comm, self.folder))
+        comm = self.backend.comm
+        with self.stop.listening(announce=self.backend.leads) if self.folder else nullcontext():
+            if comm and survives_failures(self.run.config, comm):
+                return together(comm, partial(self._train_on_survivors, comm.size))
+            return self._start_ranks()
+
+    def _train_on_survivors(self, processes: int, survivors: Communicator) -> dict[str, Any]:
+        """Train from the last checkpoint on the processes that are left of the original number."""
+        trainer = replace(self, backend=ProcessBackend(survivors, always_multiplex=True))
+        if lost := processes - survivors.size:
+            if survivors.rank == 0:
+                self.display.activate()
+            logger.info(f"{lost} of {processes} processes lost: the rest go on from the last checkpoint")
+            trainer = replace(trainer, run=replace(self.run, config=self.run.config.changed(processes=survivors.size)))
+        return trainer._start_ranks()
+
+    def _start_ranks(self) -> dict[str, Any]:
+        with self.folder.held() if self.folder and self.backend.leads else nullcontext(), closing(self.display):
+            summaries = self.backend.run(self._start_rank, self.run.ranks, self.run.threads)
+        if self.backend.comm:
+            return summaries[0] or {}
+        if (summary := next((one for one in summaries if one is not None), None)) is None:
+            raise PeerLost(range(len(summaries)))  # every simulated rank that could have written it has failed
+        return summary
+
+    def _start_rank(self, comm: Communicator) -> dict[str, Any] | None:
+        """Give this rank its own module and strategy objects, and run it as a trainer or as a data server."""
+        run = self.run.of(comm.rank)
+        run = replace(run, dataset=same_data(run.dataset, comm, self.folder))
+        trainer = replace(self, run=run)
         try:
-            with own.numerics.in_force():
-                trainer, everybody = replace(self, resolved=own), reaching(comm, own.numerics.device)
-                return with_data_servers(
-                    everybody,
-                    own,
-                    trainer._rows,
-                    lambda trainers, prefetcher: replace(trainer, prefetcher=prefetcher)._run(trainers),
-                )
+            with run.numerics.in_force():
+                return with_data_servers(reaching(comm, run.numerics.device), run, trainer._rows, trainer._train_rank)
         except torch.OutOfMemoryError as error:
             raise AnabranchError(
-                f"the memory of {gpus.name(own.numerics.device)} is full: use a smaller {flag('batch_size')}, or fewer "
+                f"the memory of {gpus.name(run.numerics.device)} is full: use a smaller {flag('batch_size')}, or fewer "
                 "workers on it."
             ) from error
 
-    def _run(self, comm: Communicator) -> dict[str, Any] | None:
-        began = time.monotonic()
-        run, options, parts = self.resolved, self.resolved.config.run, self.resolved.parts
-        own = self._place(comm)
-        journal = own.journal(
-            self.folder,
-            own.team.rank,
-            own.tensors,
-            display=self.display,
-            flag=self.flag,
-            checkpoint_seconds=options.checkpoint_seconds,
-            clock=comm.clock if self.timed else None,
-            spent=time_spent(comm) if self._tells_time else None,
-            verbose=options.verbose,
+    def _train_rank(self, comm: Communicator, prefetcher: Prefetcher | None) -> dict[str, Any] | None:
+        """Train, evaluate and write the results. Return the summary on the leading rank."""
+        began, run = time.monotonic(), self.run
+        replica: ModelReplica = (
+            Undivided(comm, run) if run.span == 1 else Divided(comm, run, self.folder.path if self.folder else None)
         )
-        journal.more_records = self._records
-        if comm.rank == 0:
-            journal.records += self._records()
-            how = run.config.parallel
-            staff = describe_ranks(
-                run.workers, run.servers, how.world, torch.get_num_threads(), run.span, run.data_servers, how.processes
-            )
-            gpu = "" if run.numerics.device.type == "cpu" else f", on {gpus.name(run.numerics.device)}"
-            self.display.say(f"{staff}, {run.numerics.precision}{gpu}")
-        model = own.model(journal)
+        journal = self._create_journal(comm, replica)
         try:
-            network = self._train(model, own, journal)
-            self._share_state(network, own, journal)
-        except PeerLost as lost:
-            raise own.named_loss(lost) from lost
+            if comm.rank == 0:
+                logger.info(_describe_hardware(run))
+            phases = ModelPhases(self, replica, journal, prefetcher)
+            try:
+                self._run_phases(replica.team, phases.train, phases.finish_pretraining)
+                phases.share_state()
+            except PeerLost as lost:
+                raise replica.named_loss(lost) from lost
         finally:
             journal.close()  # the record shows what led to a failure, too
-        whole, classifying = own.whole(model), None if network is None else own.whole(network)
-        conclude = partial(self._conclude, whole, classifying, journal, began)
-        summary = on_first(run, comm, journal.lead, conclude)
-        self._bring_home(whole, classifying)
-        alive = living(run, comm, run.serving)
-        alive.barrier()
-        parts.finished(alive, whole, classifying, summary)
+        model = replica.whole(phases.model)
+        network = None if phases.network is None else replica.whole(phases.network)
+        conclude = partial(conclude_run, run, self.folder, model, network, journal, began)
+        summary = on_first(run, comm, journal.take_over, conclude)
+        move_to_cpu(run, model, network)
+        survivors = living(run, comm, run.serving)
+        survivors.barrier()
+        run.parts.finished(survivors, model, network, summary)
         return summary
 
-    def _place(self, comm: Communicator) -> ModelReplica:
-        """This rank's, in its replica."""
-        if self.resolved.span == 1:
-            return Undivided(comm, self.resolved)
-        return Divided(comm, self.resolved, self.folder.path if self.folder else None)
+    def _run_phases(
+        self,
+        team: Communicator,
+        train_phase: Callable[[str, Phase[Any], Communicator], None],
+        between_phases: Callable[[], None] = lambda: None,
+    ) -> None:
+        """Call `train_phase(name, phase, comm)` for each phase on the ranks of `team` that take part in it."""
+        run = self.run
 
-    def _conclude(
-        self, model: nn.Module, network: nn.Module | None, journal: RunJournal, began: float
-    ) -> dict[str, Any]:
-        """Evaluate what was learnt since `began`, write the results, and return their summary."""
-        run, parts, tests = self.resolved, self.resolved.parts, self._examination
-        if self.folder and journal.model:
-            restore_finished(self.folder, model, network, journal.finished)
-        # Some modules update buffers in evaluation mode, as quantization observers do. Test data must not get there.
-        trained = {name: tensor.clone() for name, tensor in ModuleState(model).tensors().items()}
-        judgement = tests.judgement(network) if network is not None and tests.classifies else None
-        regression = None if network is None else tests.regression(network)
-        lost = {} if network is None or parts.loss is None else tests.loss(network, parts.loss)
-        if network is not None:
-            found = judgement.loss if judgement else float(regression.predictions.sum()) if regression else None
-            tests.check_finite(network, lost["test_loss"] if lost else found)
-        metrics = None if network is None else tests.metrics(network)  # on the device that it was trained on
-        self._bring_home(model, network)
-        if self.folder:
-            sampled = run.config.training.pretraining == "contrastive"
-            write_gallery(
-                self.folder.path,
-                run.dataset,
-                model,
-                judgement or regression,
-                run.numerics.weights,
-                run.seed,
-                sampled=sampled,
-            )
-        error = judgement.error if judgement else None
-        if judgement and judgement.no_better and len(run.dataset.train) >= TRIAL:
-            journal.finished[-1].setdefault("remark", judgement.no_better)
-        # Measured on the CPU, by one process with all of the network.
-        known = works(run, model, network) if run.numerics.device.type == "cpu" and run.span == 1 else {}
-        work = {task: one for task, one in known.items() if run.phase_of(task).entry.counted}
-        tasks = with_speeds(journal.finished, work, run.numerics.precision)
-        seconds = time.monotonic() - began
-        scores = {"regression": regression.scores} if regression else {"auc": judgement.auc} if judgement else {}
-        earlier = journal.earlier_seconds
-        ModuleState(model).load(trained)
-        summary = write_results(
-            self.folder,
-            run.config,
-            run.hosting,
-            model,
-            network,
-            tasks,
-            error,
-            seconds,
-            earlier,
-            run.dataset.preparation,
-            metrics,
-            tests.likelihood(model) | scores,
+        def run_phase(name: str, phase: Phase[Any], comm: Communicator) -> None:
+            with _stopping_together(comm, group := taking_part(comm, phase.workers, phase.servers)):
+                if group is not None:
+                    train_phase(name, phase, group)
+
+        run_phase(TRAINING, run.training, team)
+        between_phases()
+        if run.finetuning:
+            survivors = living(run, team, run.servers)
+            servers = serving(run, survivors, team, run.finetuning.servers)
+            run_phase(FINE_TUNING, replace(run.finetuning, servers=servers), survivors)
+
+    def _create_journal(self, comm: Communicator, replica: ModelReplica) -> RunJournal:
+        options = self.run.config.run
+        checkpoints = CheckpointManager(
+            self.folder, replica.team.rank, replica.tensors, options.checkpoint_seconds, replica.may_change
         )
-        return summary | lost
+        return replica.journal(
+            comm,
+            checkpoints,
+            self.stop,
+            self.callbacks,
+            self._create_builtin_callbacks,
+            virtual=self.backend.virtual_time,
+            collect_throughput=options.verbose or options.tensorboard or bool(self.callbacks),
+        )
 
-    @property
-    def _examination(self) -> Examination:
-        return Examination(self.resolved, self.display)
-
-    @property
-    def _tells_time(self) -> bool:
-        options = self.resolved.config.run
-        return options.verbose or options.tensorboard or bool(self.resolved.parts.records)
-
-    def _records(self) -> list[Record]:
-        """What rank 0 tells the course to, beside the record itself."""
-        run, options = self.resolved, self.resolved.config.run
-        records = list(run.parts.records)
+    def _create_builtin_callbacks(self) -> list[Callback]:
+        run, options = self.run, self.run.config.run
+        callbacks: list[Callback] = []
         if options.tensorboard and self.folder:
-            records.append(EventFiles(self.folder.events, self.folder.steps))
+            callbacks.append(EventFiles(self.folder.events, self.folder.steps))
         if options.track:
-            records.append(Tracker(options.track, run.config))
+            callbacks.append(Tracker(options.track, run.config))
         if options.max_seconds is not None:
             tasks = len(run.model.sizes) - 1 + bool(run.finetuning) if run.model.kind == "dbn" else 1
-            records.append(TimeLimit(options.max_seconds / tasks))
-        return records
+            callbacks.append(TimeLimit(options.max_seconds / tasks))
+        display = self.display.activate()
+        display.verbose = options.verbose
+        return [*callbacks, display]  # last, to see whether another callback ends the task
 
-    def _share_state(self, network: nn.Module | None, own: ModelReplica, journal: RunJournal) -> None:
-        """Give all ranks the workers' module state after asynchronous training. That of a server saw no examples."""
-        run = self.resolved
-        if network is None or (run.model.layered and next(own.whole(network).buffers(), None) is None):
-            return
-        last, alive = run.finetuning or run.training, living(run, offstage(own.team), run.servers)
-        is_worker = alive.rank >= serving(run, alive, own.team, last.servers)
-        share_state(alive, ModuleState(network, all_frozen=True), int(is_worker), pool=run.uneven_shards)
-        if last.servers:
-            own.gather(network, journal)
+    def _rows(self, comm: Communicator) -> Rows:
+        return self.backend.wrap_rows(examples(self.run), comm)
 
-    def _train(self, model: nn.Module, own: ModelReplica, journal: RunJournal) -> nn.Module | None:
-        """Train `model`; return what classifies in the end, or None for an unsupervised run."""
-        phase = self.resolved.training
-        if isinstance(phase.plan, Supervision):
-            self._supervise(TRAINING, model, phase, phase.plan, own, own.team, journal)
-            return model
-        assert isinstance(model, DBN)  # which is why it has layers to train
-        group = taking_part(own.team, phase.workers, phase.servers)
-        with _stopping_together(own.team, group):
-            if group is not None:
-                patterns = replace(self._shard(group, phase), dtype=self.resolved.numerics.patterns)
-                options, watch = self.resolved.config.training, None
-                if options.likelihood_each:
-                    watch = LikelihoodWatch(model, self.resolved.dataset, options.likelihood_each, options.epochs)
-                    journal.test, journal.pausing = watch.after_epoch, _pausing(phase.plan.strategy, group)
-                pretrain(model, patterns, phase.plan, group, journal, self.staged, watch)
-                journal.test = None
-        if phase.servers + phase.workers < own.team.size:  # the others serve in fine-tuning, and begin there
-            share_tensors(offstage(own.team), model.state_dict().values())
-        own.gather(model, journal)
-        return self._fine_tune(model, own, journal)
+    def make_shard(self, phase: Phase[Any], comm: Communicator, prefetcher: Prefetcher | None) -> Shard:
+        """Return this rank's shard of the training data, from which its task draws batches."""
+        run = self.run
+        rows = placed(prefetched(self._rows(comm), prefetcher), run.numerics.device)
+        if run.dataset.partitions:
+            return Shard.own(rows, comm, run.dataset.partitions.sizes, phase.batch, run.seed, run.numerics.weights)
+        return Shard.at(rows, comm, phase.servers, phase.batch, run.seed, run.numerics.weights)
 
-    def _fine_tune(self, dbn: DBN, own: ModelReplica, journal: RunJournal) -> nn.Module | None:
-        phase = self.resolved.finetuning
-        if phase is None:
-            return None
-        network = own.classifier(dbn, journal)
-        run = self.resolved
-        alive = living(run, own.team, run.servers)
-        phase = replace(phase, servers=serving(run, alive, own.team, phase.servers))
-        with _stopping_together(alive, group := taking_part(alive, phase.workers, phase.servers)):
-            if group is not None:
-                self._supervise(FINE_TUNING, network, phase, phase.plan, own, group, journal)
-        return network
 
-    def _supervise(
-        self,
-        name: str,
-        network: nn.Module,
-        phase: Phase[Any],
-        plan: Supervision,
-        own: ModelReplica,
-        comm: Communicator,
-        journal: RunJournal,
+class ModelPhases:
+    """One rank's model, and the training of each phase on it.
+
+    Attributes:
+        model: This rank's part of the run's model.
+        network: The part that is trained with labels: the model, the classifier made from a DBN, or None.
+    """
+
+    def __init__(
+        self, trainer: Trainer, replica: ModelReplica, journal: RunJournal, prefetcher: Prefetcher | None
     ) -> None:
-        """Back-propagation, with the test error after each epoch where that is asked for."""
-        if self.watched:
-            whole, tests = own.whole(network), self._examination
-            journal.test = (
-                partial(tests.after_epoch, whole) if tests.classifies or self.resolved.dataset.targets else None
-            )
-            journal.metrics = partial(tests.metrics, whole) if self.resolved.parts.metrics else None
-            journal.pausing = _pausing(plan.strategy, comm)
+        self._trainer, self._run, self._replica, self._journal = trainer, trainer.run, replica, journal
+        self._prefetcher, self._evaluator = prefetcher, Evaluator(trainer.run)
+        self.model = replica.model(journal)
+        self.network = self.model if isinstance(self._run.training.plan, Supervision) else None
+
+    def train(self, name: str, phase: Phase[Any], comm: Communicator) -> None:
+        """Run the tasks of one phase."""
+        if isinstance(phase.plan, Supervision):
+            self._supervise(name, phase, comm)
+        else:
+            self._pretrain(phase, comm)
+
+    def _pretrain(self, phase: Phase[Any], comm: Communicator) -> None:
+        assert isinstance(self.model, DBN)
+        run, options = self._run, self._run.config.training
+        shard = replace(self._trainer.make_shard(phase, comm, self._prefetcher), dtype=run.numerics.patterns)
+        watch = None
+        if options.likelihood_each:
+            watch = LikelihoodWatch(self.model, run.dataset, options.likelihood_each, options.epochs)
+        with self._journal.evaluating(watch, _paused_fraction(phase.plan.strategy, comm)):
+            pretrain(self.model, shard, phase.plan, comm, self._journal, self._trainer.backend.wrap_objective, watch)
+
+    def finish_pretraining(self) -> None:
+        """Give all ranks the pretrained DBN, and build the classifier if the run has fine-tuning."""
+        if self.network is not None:
+            return
+        assert isinstance(self.model, DBN)
+        phase, team = self._run.training, self._replica.team
+        if phase.servers + phase.workers < team.size:  # the other ranks serve in fine-tuning, and begin there
+            share_tensors(offstage(team), self.model.state_dict().values())
+        self._replica.gather(self.model, self._journal)
+        if self._run.finetuning:
+            self.network = self._replica.classifier(self.model, self._journal)
+
+    def _supervise(self, name: str, phase: Phase[Supervision], comm: Communicator) -> None:
+        run, network, journal, dataset = self._run, self.network, self._journal, self._run.dataset
+        assert network is not None
+        evaluation = None
+        has_measures = self._evaluator.classifies or dataset.targets or run.parts.metrics
+        if has_measures and (self._trainer.test_each_epoch or run.config.run.test_each_epoch):
+            evaluation = EpochEvaluation(self._evaluator, self._replica.whole(network))
         if phase.entry.parts is not None and isinstance(network, SplitNetwork) and comm.rank == network.comm.rank == 0:
-            self._tell_copies(network)
-        plan = replace(plan, loss=self.resolved.parts.loss, watch=self._watch(name, phase))
-        plan = replace(plan, freezable=not self.resolved.model.layered, uneven_shards=self.resolved.uneven_shards)
-        dataset = self.resolved.dataset
+            logger.info(_describe_layer_copies(run, network))
+        plan = replace(
+            phase.plan,
+            loss=run.parts.loss,
+            watch=self._make_guessing_check(name, phase),
+            freezable=not run.model.layered,
+            uneven_shards=run.uneven_shards,
+        )
         if name == TRAINING:
             plan = replace(plan, validation=dataset.validation and packed(dataset.validation))
         if dataset.train.weights is not None:
             plan = plan.weighted()
         if restored := journal.restored(name):
             unfreeze_trained(network, restored.tensors, OBJECTIVE)
-        kept = supervise(network, self._shard(comm, phase), plan, comm, journal, name, self.staged)
-        own.gather(network, journal)
-        if kept is not None:
-            journal.note_kept(kept)
+        shard = self._trainer.make_shard(phase, comm, self._prefetcher)
+        with journal.evaluating(evaluation, _paused_fraction(plan.strategy, comm)):
+            kept_epoch = supervise(network, shard, plan, comm, journal, name, self._trainer.backend.wrap_objective)
+        self._replica.gather(network, journal)
+        if kept_epoch is not None:
+            journal.note_kept(kept_epoch)
 
-    def _watch(self, name: str, phase: Phase[Any]) -> AgainstGuessing | None:
-        """What tells whether a classifier learns, where its loss is that of our own."""
-        run = self.resolved
-        labels, options = (
-            run.dataset.train.labels,
-            run.config.finetuning if name == FINE_TUNING else run.config.training,
-        )
-        if run.dataset.partitions:  # a part may have few of the classes
-            labels = run.dataset.test.labels
-        if labels is None or len(labels) < TRIAL or run.parts.loss is not None or not self._examination.classifies:
+    def _make_guessing_check(self, name: str, phase: Phase[Any]) -> AgainstGuessing | None:
+        """Return the check that a classifier beats guessing, if it is trained with the built-in loss."""
+        run = self._run
+        # A rank's own partition of the training data may have only a few of the classes.
+        labels = run.dataset.test.labels if run.dataset.partitions else run.dataset.train.labels
+        if labels is None or len(labels) < TRIAL or run.parts.loss is not None or not self._evaluator.classifies:
             return None
+        options = run.config.finetuning if name == FINE_TUNING else run.config.training
         guessing = loss_of_guessing(labels, run.dataset.classes, run.config.model.outputs)
         rate = PhaseOptions.of(options).learning_rate if phase.entry.ruled else None
         return AgainstGuessing(guessing, rate, pretrained=name == FINE_TUNING)
 
-    def _tell_copies(self, network: SplitNetwork) -> None:
-        """Say what the copies of the layers between the parts take, which is much for wide layers and many examples."""
-        run = self.resolved
-        layers = [math.prod(stage.held.shape) for stage in network.plan.stages[:-1]]
-        taken = memory(layers, -(-len(run.dataset.train) // run.workers), run.numerics.weights.itemsize)
-        self.display.say(
-            f"copies of the layers between the parts ({' + '.join(map(str, layers))} units) take up to "
-            f"{memory_text(taken)} of a rank"
-        )
+    def share_state(self) -> None:
+        """Give all ranks the workers' module state. That of a parameter server has seen no examples."""
+        run, network, team = self._run, self.network, self._replica.team
+        if network is None or (run.model.layered and next(self._replica.whole(network).buffers(), None) is None):
+            return
+        last, survivors = run.finetuning or run.training, living(run, offstage(team), run.servers)
+        is_worker = survivors.rank >= serving(run, survivors, team, last.servers)
+        share_state(survivors, ModuleState(network, all_frozen=True), int(is_worker), pool=run.uneven_shards)
+        if last.servers:
+            self._replica.gather(network, self._journal)
 
-    def _bring_home(self, *modules: nn.Module | None) -> None:
-        """To the CPU, where what is written, or handed on, is looked at."""
-        if self.resolved.numerics.device.type != "cpu":
-            for module in modules:
-                if module is not None and not next(module.parameters()).is_meta:  # an outline has nothing to bring
-                    module.cpu()
 
-    def _rows(self, comm: Communicator) -> Rows:
-        return self.read(examples(self.resolved), comm)
+def survives_failures(config: Config, comm: Communicator | None) -> bool:
+    """Return whether the other processes of `comm` take over the workers of one that fails."""
+    return config.parallel.survive and comm is not None and Feature.FAILURES in comm.provides
 
-    def _shard(self, comm: Communicator, phase: Phase[Any]) -> Shard:
-        run = self.resolved
-        rows = placed(prefetched(self._rows(comm), self.prefetcher), run.numerics.device)
-        if run.dataset.partitions:
-            return Shard.own(rows, comm, run.dataset.partitions.sizes, phase.batch, run.seed, run.numerics.weights)
-        return Shard.at(rows, comm, phase.servers, phase.batch, run.seed, run.numerics.weights)
+
+def _describe_hardware(run: ResolvedRun) -> str:
+    options, device = run.config.parallel, run.numerics.device
+    ranks = describe_ranks(
+        run.workers, run.servers, options.world, torch.get_num_threads(), run.span, run.data_servers, options.processes
+    )
+    return f"{ranks}, {run.numerics.precision}" + ("" if device.type == "cpu" else f", on {gpus.name(device)}")
+
+
+def _describe_layer_copies(run: ResolvedRun, network: SplitNetwork) -> str:
+    """Describe the memory for ADMM's copies of boundary layers, which is large for wide layers and many examples."""
+    layers = [math.prod(stage.held.shape) for stage in network.plan.stages[:-1]]
+    size = memory(layers, -(-len(run.dataset.train) // run.workers), run.numerics.weights.itemsize)
+    return (
+        f"copies of the layers between the parts ({' + '.join(map(str, layers))} units) take up to "
+        f"{memory_text(size)} of a rank"
+    )
 
 
 @contextmanager
@@ -368,12 +353,12 @@ def _stopping_together(comm: Communicator, group: Communicator | None) -> Iterat
         raise Interrupted(int(number), "stopped by a signal.")
 
 
-def _pausing(strategy: Strategy, comm: Communicator) -> float:
-    """The part of all training that stands still while the first rank measures the test error.
+def _paused_fraction(strategy: Strategy, comm: Communicator) -> float:
+    """Return the fraction of the workers that wait while rank 0 evaluates.
 
-    In step all wait for it, and on servers all wait for the first of these; but where every rank works at its own pace,
-    the others go on.
+    Synchronous workers all wait for it, and so do those of dedicated servers. With one-sided windows, the others
+    continue.
     """
     hosting = getattr(strategy, "hosting", None)
-    goes_on = isinstance(hosting, Hosting) and hosting.kind != "ranks" and virtual_time(comm) is None
-    return 1 / comm.size if goes_on else 1.0
+    others_continue = isinstance(hosting, Hosting) and hosting.kind != "ranks" and virtual_time(comm) is None
+    return 1 / comm.size if others_continue else 1.0

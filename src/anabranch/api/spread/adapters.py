@@ -148,7 +148,7 @@ class OwnTask(Task):
     @property
     def outer_optimizers(self) -> int:
         """The number of optimizers that the strategy has made for other tensors than the loop's weights."""
-        return len(self._optimizers)
+        return len(self._state.optimizers)
 
     def optimizer(self, rule: Rule, weights: Tensor) -> FlatOptimizer:
         """Return the user's optimizer for the loop's weights, and build `rule` for any other tensor."""

@@ -30,7 +30,7 @@ from anabranch.comm.staging import reaching
 from anabranch.errors import UsageError
 from anabranch.models.flat import FlatParameters
 from anabranch.strategies import Averaging, Strategy, TaskState, catalogue
-from anabranch.strategies.task import CORRECTION
+from anabranch.strategies.task_state import CORRECTION
 from anabranch.utils.notices import notice
 
 _EDITS = "edits"

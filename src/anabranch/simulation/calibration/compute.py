@@ -223,7 +223,7 @@ def recording_seconds() -> float:
         recorder = Recorder(Path(folder) / "steps.jsonl")
         began = perf_counter()
         for index in range(2 * WAITING):
-            recorder.step("layer 1 (784-500)", Step(index, 0, 27.123456789, 100))
+            recorder.on_step("layer 1 (784-500)", Step(index, 0, 27.123456789, 100))
         return (perf_counter() - began) / (2 * WAITING)
 
 

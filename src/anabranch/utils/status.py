@@ -1,0 +1,59 @@
+"""Status lines, such as what was read and who trains, sent through `logging`.
+
+A thread that shows progress prints its own status lines above the progress bars. Every other line goes to the logger
+`anabranch` at level INFO, so it appears only if the program has configured logging for that level.
+"""
+
+import logging
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+
+_printers: dict[int, Callable[[str], None]] = {}  # by thread, because simulated ranks are greenlets of one thread
+
+
+class _Router(logging.Handler):
+    def handle(self, record: logging.LogRecord) -> bool:
+        parent = logging.getLogger("anabranch")
+        if printer := _printers.get(vars(record).get("for_thread") or threading.get_ident()):
+            printer(record.getMessage())
+        elif parent.isEnabledFor(record.levelno):
+            parent.handle(record)
+        return True
+
+
+# Created outside the registry: `logging.config` disables the registered loggers that it is not told about.
+logger = logging.Logger("anabranch", logging.INFO)
+logger.addHandler(_Router())
+
+
+@contextmanager
+def printing_status(printer: Callable[[str], None]) -> Iterator[None]:
+    """Send this thread's status lines to `printer` instead of the program's log handlers."""
+    thread = threading.get_ident()
+    previous, _printers[thread] = _printers.get(thread), printer
+    try:
+        yield
+    finally:
+        if previous:
+            _printers[thread] = previous
+        else:
+            del _printers[thread]
+
+
+@contextmanager
+def logging_after(seconds: float, get_message: Callable[[], str | None]) -> Iterator[None]:
+    """Log a status line of this thread if the block is still running after `seconds` and there is a message."""
+    thread = threading.get_ident()
+
+    def log() -> None:
+        if message := get_message():
+            logger.info(message, extra={"for_thread": thread})
+
+    timer = threading.Timer(seconds, log)
+    timer.daemon = True
+    timer.start()
+    try:
+        yield
+    finally:
+        timer.cancel()

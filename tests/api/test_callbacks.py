@@ -1,0 +1,141 @@
+"""User-defined callbacks in `fit`, and status lines in `logging`."""
+
+import json
+import logging
+from dataclasses import replace
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+
+import anabranch
+from anabranch import Callback
+from anabranch.errors import UsageError
+
+OPTIONS = {"epochs": 2, "batch_size": 4, "threads": 1, "progress": False}
+X = np.random.default_rng(0).random((160, 6), dtype=np.float32)
+DATA = X, (X[:, 0] > 0.5).astype(int)
+
+
+class Log(Callback):
+    def __init__(self):
+        self.events, self.tasks, self.epochs = [], [], []
+
+    def on_task_begin(self, task):
+        self.events.append("begin")
+        self.tasks.append(task)
+
+    def on_step(self, task, step):
+        self.events.append("step")
+
+    def on_epoch(self, epoch):
+        self.events.append("epoch")
+        self.epochs.append(epoch)
+
+    def on_traffic(self, task, traffic):
+        self.events.append("traffic")
+
+    def on_task_end(self, task):
+        self.events.append("end")
+
+    def on_train_end(self):
+        self.events.append("close")
+
+
+class StopAfter(Callback):
+    def __init__(self, epochs):
+        self.epochs = epochs
+
+    def on_epoch(self, epoch):
+        return epoch.number == self.epochs
+
+
+@pytest.mark.parametrize("workers", [1, 3, 16])
+def test_hooks_are_called_once_and_in_order(workers):
+    log = Log()
+    result = anabranch.fit("mlp:6-4-2", DATA, workers=workers, callbacks=[log], **OPTIONS)
+    steps = log.tasks[0].steps_per_epoch
+    assert log.events == ["begin", *(["step"] * steps + ["epoch"]) * 2, "end", "close"]
+    assert [epoch.last for epoch in log.epochs] == [False, True]
+    assert [len(epoch.workers) for epoch in log.epochs] == [workers] * 2
+    assert tuple(replace(epoch, workers=()) for epoch in log.epochs) == result.epochs
+
+
+def test_callbacks_see_every_task_of_a_deep_belief_network():
+    log = Log()
+    anabranch.fit("dbn:6-5-4", DATA, finetune_epochs=1, callbacks=log, **OPTIONS)
+    assert [task.name for task in log.tasks] == ["layer 1 (6-5)", "layer 2 (5-4)", "fine-tuning"]
+    assert (log.events.count("end"), log.events.count("close")) == (3, 1)
+
+
+def test_asynchronous_strategies_report_their_traffic():
+    log = Log()
+    anabranch.fit("mlp:6-4-2", DATA, workers=3, strategy="downpour", callbacks=[log], **OPTIONS)
+    assert log.events[-3:] == ["traffic", "end", "close"]
+
+
+def test_returning_true_stops_all_workers_and_later_callbacks_see_the_last_epoch():
+    log, numbers = Log(), []
+    options = OPTIONS | {"epochs": 9, "on_epoch": lambda epoch: numbers.append(epoch.number)}
+    result = anabranch.fit("mlp:6-4-2", DATA, workers=3, callbacks=[StopAfter(2), log], **options)
+    assert len(result.epochs) == 2
+    assert numbers == [1, 2]
+    assert [epoch.last for epoch in log.epochs] == [False, True]
+
+
+def test_evaluate_adds_metrics_of_the_averaged_weights_to_the_record(tmp_path):
+    model = nn.Linear(6, 2)
+
+    class WeightNorm(Callback):
+        def evaluate(self, epoch):
+            return replace(epoch, metrics={"norm": float(model.weight.detach().norm())})
+
+    result = anabranch.fit(model, DATA, workers=3, strategy="gossip", callbacks=[WeightNorm()], out=tmp_path, **OPTIONS)
+    lines = [json.loads(line) for line in (tmp_path / "steps.jsonl").read_text().splitlines()]
+    recorded = [line["metrics"] for line in lines if line["kind"] == "epoch"]
+    assert recorded == [epoch.metrics for epoch in result.epochs]
+    assert recorded[-1]["norm"] == pytest.approx(float(model.weight.detach().norm()), rel=1e-6)
+
+
+def test_callbacks_do_not_change_the_result():
+    plain, observed = (anabranch.fit("mlp:6-4-2", DATA, workers=3, callbacks=x, **OPTIONS) for x in (None, [Log()]))
+    assert all(map(torch.equal, plain.model.parameters(), observed.model.parameters()))
+
+
+def test_on_train_end_is_called_when_a_callback_raises():
+    class Failing(Callback):
+        def on_epoch(self, epoch):
+            raise KeyError("mine")
+
+    log = Log()
+    with pytest.raises(KeyError, match="mine"):
+        anabranch.fit("mlp:6-4-2", DATA, callbacks=[Failing(), log], **OPTIONS)
+    assert log.events[-2:] == ["step", "close"]
+
+
+@pytest.mark.parametrize("callbacks", [[print], print, [Log], Log, "progress"])
+def test_other_objects_are_rejected(callbacks):
+    with pytest.raises(UsageError, match=r"not an instance of anabranch\.Callback"):
+        anabranch.fit("mlp:6-4-2", DATA, callbacks=callbacks, **OPTIONS)
+
+
+def test_evaluate_must_return_the_epoch():
+    class Forgetful(Callback):
+        def evaluate(self, epoch):
+            pass
+
+    with pytest.raises(UsageError, match=r"Forgetful\.evaluate returned None"):
+        anabranch.fit("mlp:6-4-2", DATA, callbacks=[Forgetful()], **OPTIONS)
+
+
+@pytest.mark.parametrize(
+    ("progress", "level", "printed", "logged"),
+    [(True, logging.INFO, 1, 0), (False, logging.INFO, 0, 1), (False, logging.WARNING, 0, 0)],
+)
+def test_a_status_line_appears_at_most_once(progress, level, printed, logged, caplog, capsys):
+    caplog.set_level(level, "anabranch")
+    caplog.handler.setLevel(logging.NOTSET)
+    anabranch.fit("mlp:6-4-2", DATA, workers=3, **OPTIONS | {"progress": progress})
+    assert capsys.readouterr().out.count("3 workers, simulated world") == printed
+    assert caplog.text.count("3 workers, simulated world") == logged
