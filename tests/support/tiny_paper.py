@@ -10,10 +10,11 @@ from rich.console import Console
 
 from anabranch.experiments import catalogue
 from anabranch.experiments.cell import Cell, Outcome
-from anabranch.experiments.findings import Comparison, Entry, Findings, Line, Panel, Picture, whole
+from anabranch.experiments.findings import Comparison, Entry, Findings, Picture, whole
 from anabranch.experiments.paper import Repeats, Scope
 from anabranch.experiments.runner import Course, Runner
 from anabranch.objectives import Precision
+from anabranch.utils.charts import Axis, ChartSpec, Series
 from anabranch.utils.signals import StopFlag
 
 OPTIONS = ("--data", "digits", "--threads", "1", "--batch-size", "50", "--seed", "1", "--checkpoint-seconds", "0")
@@ -48,9 +49,11 @@ class Tiny:
         if not errors:
             return Findings((), ())
         table = Comparison("Table 1", "Errors", "%", (Entry("all", "ours", 9.0, tuple(errors), "measured"),))
-        line = Line("ours", (1.0, 2.0), tuple(errors))
+        line = Series("ours", (1.0, 2.0), tuple(errors))
         return Findings(
-            (table,), (Picture("figure-1", "Errors", (Panel("epoch", "error, %", (line,)),)),), ("A note.",)
+            (table,),
+            (Picture("figure-1", "Errors", (ChartSpec((line,), Axis("epoch"), Axis("error, %", from_zero=True)),)),),
+            ("A note.",),
         )
 
 

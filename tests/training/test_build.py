@@ -9,6 +9,7 @@ import torch
 from torch import nn
 
 from anabranch.data import Dataset, Examples
+from anabranch.data.legacy.rules import translate_rules
 from anabranch.models import flat_parameters
 from anabranch.objectives.numerics import FLOAT32, Numerics
 from anabranch.training.build import build_model, fitting_model, outlined
@@ -40,7 +41,7 @@ def test_sizes_that_nobody_gave(width: int, image_shape: tuple[int, int] | None,
 
 
 def test_sizes_of_release_0_1_0() -> None:
-    assert str(fitting_model(ModelDescription.parse("dbn"), dataset(13), rules=1)) == "dbn:13-200-200-500"
+    assert str(fitting_model(ModelDescription.parse("dbn"), dataset(13), translate_rules(1))) == "dbn:13-200-200-500"
 
 
 @pytest.mark.parametrize("model", ["dbn:6-5-4", "mlp:6-5-3"])

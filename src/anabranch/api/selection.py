@@ -12,7 +12,6 @@ import torch
 from anabranch.api.preprocessing import learnt, own_data, scaling_for
 from anabranch.data import Division, Examples, Note, Preparation, Scale, Scaling, fit, load_unscaled
 from anabranch.data.formats.catalogue import ending
-from anabranch.data.legacy.rules import translate_rules
 from anabranch.data.scaling import check_unscaled
 from anabranch.errors import DataError, UsageError, flag
 from anabranch.training.config.schema import Config
@@ -138,7 +137,7 @@ def other_part(
     elif own is not None:
         _check_width(division, own.scaling, config)
         scaling = scaling_for(division, own.scaling, config.data.scale)
-    elif translate_rules(config.run.rules).scaling_by_dtype and _stays(config.data.scale, division):
+    elif config.run.behavior.scaling_by_dtype and _stays(config.data.scale, division):
         scaling = fit(config.data.scale, division.train)
     else:
         raise UsageError(

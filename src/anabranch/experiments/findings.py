@@ -102,35 +102,26 @@ class Comparison:
 
 
 @dataclass(frozen=True)
-class Line:
-    """A curve: `y` over `x`, each with an optional spread up and down."""
-
-    name: str
-    x: tuple[float, ...]
-    y: tuple[float, ...]
-    spread: tuple[float, ...] = ()
-    paper: bool = False
-
-
-@dataclass(frozen=True)
-class Panel:
-    """A pair of axes with its curves; `from_zero` where nothing but the whole of a quantity means something."""
-
-    x: str
-    y: str
-    lines: tuple[Line, ...]
-    log_x: bool = False
-    log_y: bool = False
-    from_zero: bool = True
-
-
-@dataclass(frozen=True)
 class Picture:
     """A figure of the paper's, drawn with ours: `name` such as "figure-1", panels side by side."""
 
     name: str
     title: str
-    panels: tuple[Panel, ...]
+    panels: tuple[ChartSpec, ...]
+
+    def as_data(self) -> dict[str, Any]:
+        """Convert the figure to its form in `results.json`."""
+        return {"name": self.name, "title": self.title, "panels": [chart_to_json(panel) for panel in self.panels]}
+
+
+def chart_to_json(chart: ChartSpec) -> dict[str, Any]:
+    """Convert a line chart to a panel as `results.json` stores it."""
+    lines = [
+        {"name": series.name, "x": series.x, "y": series.y, "spread": series.spread, "paper": series.reference}
+        for series in chart.series
+    ]
+    scales = {"log_x": chart.x.log, "log_y": chart.y.log, "from_zero": chart.y.from_zero}
+    return {"x": chart.x.title, "y": chart.y.title, "lines": lines, **scales}
 
 
 def chart_from_json(panel: Mapping[str, Any]) -> ChartSpec:

@@ -4,7 +4,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from anabranch.experiments.cell import Cell, Outcome
-from anabranch.experiments.findings import Entry, Line
+from anabranch.experiments.findings import Entry
+from anabranch.utils.charts import Series
 from anabranch.utils.formatting import counted
 
 
@@ -54,11 +55,11 @@ class Shared:
             if ranks > 1
         ]
 
-    def lines(self, outcomes: Mapping[str, Outcome]) -> list[Line]:
+    def lines(self, outcomes: Mapping[str, Outcome]) -> list[Series]:
         """Speed-up against ranks: the paper's, if it has any, and ours."""
         found = self._speed_ups(outcomes)
-        paper = Line(f"{self.name}, paper", tuple(self.paper), tuple(self.paper.values()), paper=True)
-        return [*[paper] * bool(self.paper), Line(self.name, tuple(found), tuple(found.values()))]
+        paper = Series(f"{self.name}, paper", tuple(self.paper), tuple(self.paper.values()), reference=True)
+        return [*[paper] * bool(self.paper), Series(self.name, tuple(found), tuple(found.values()))]
 
     def _speed_ups(self, outcomes: Mapping[str, Outcome]) -> dict[int, float]:
         return {row["ranks"]: row["speed_up"] for row in outcomes[self.folder].rows}

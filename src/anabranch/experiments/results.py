@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from anabranch.experiments.cell import Cell, Outcome
-from anabranch.experiments.findings import Findings, Picture, chart_from_json, markdown
+from anabranch.experiments.findings import Findings, Picture, markdown
 from anabranch.experiments.paper import AS_EVER, Paper, Scope
 from anabranch.utils.environment import environment
 from anabranch.utils.files import write_json, write_text
@@ -46,7 +46,7 @@ def write_results(
         "environment": environment(),
         "notes": list(findings.notes),
         "tables": [table.as_data() for table in findings.tables],
-        "pictures": [dataclasses.asdict(picture) for picture in findings.pictures],
+        "pictures": [picture.as_data() for picture in findings.pictures],
         "cells": [
             {"name": cell.name, "command": cell.with_words(AS_EVER), "seconds": outcomes[cell.name].seconds}
             for cell in done
@@ -65,8 +65,7 @@ def write_results(
 
 def draw_picture(picture: Picture, folder: Path) -> list[Path]:
     """Write a figure into `folder` as PNG and SVG, and return both paths."""
-    charts = [chart_from_json(dataclasses.asdict(panel)) for panel in picture.panels]
-    return save_charts(charts, picture.title, folder / picture.name)
+    return save_charts(picture.panels, picture.title, folder / picture.name)
 
 
 def has_whole_results(folder: Path) -> bool:

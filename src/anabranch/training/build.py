@@ -8,10 +8,9 @@ from typing import cast
 import torch
 from torch import nn
 
-from anabranch.data import TODAY, Dataset, Rules
-from anabranch.data.behavior import Behavior
+from anabranch.data import Dataset
+from anabranch.data.behavior import CURRENT, Behavior
 from anabranch.data.encoding import Encoding
-from anabranch.data.legacy.rules import translate_rules
 from anabranch.data.pictures import check_channels_first, check_taken, shape_of_pictures
 from anabranch.data.ranges import is_square
 from anabranch.errors import UsageError, flag
@@ -117,8 +116,8 @@ Build = Callable[[ModelOptions, Dataset, int, Numerics], nn.Module]
 _NAMED = Named("model", "function", "use dbn:…, mlp:…, or a module in this folder.")
 
 
-def fitting_model(model: ModelDescription, dataset: Dataset, rules: Rules = TODAY) -> ModelDescription:
-    """`model` with sizes: a plain 'dbn' or 'mlp' gets sizes that fit the data, by the `rules` of a release.
+def fitting_model(model: ModelDescription, dataset: Dataset, behavior: Behavior = CURRENT) -> ModelDescription:
+    """Return `model` with its sizes. A plain 'dbn' or 'mlp' gets default sizes that fit the data.
 
     Raises:
         UsageError: its sizes do not fit the data.
@@ -127,7 +126,7 @@ def fitting_model(model: ModelDescription, dataset: Dataset, rules: Rules = TODA
         return fitting_network(model, dataset)
     if not model.layered:
         return model
-    model = replace(model, sizes=model.sizes or _default_sizes(model, dataset, translate_rules(rules)))
+    model = replace(model, sizes=model.sizes or _default_sizes(model, dataset, behavior))
     _check_sizes(model, dataset)
     return model
 

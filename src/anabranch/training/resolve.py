@@ -94,7 +94,7 @@ def _fit_model_to_data(config: Config, dataset: Dataset, parts: UserObjects) -> 
     description = config.model.description
     dataset = dataset.fitting(description.outputs)
     config = _choose_outputs(config, dataset)
-    config = config.changed(model=str(fitting_model(description, dataset, config.run.rules)))
+    config = config.changed(model=str(fitting_model(description, dataset, config.run.behavior)))
     if not description.layered:
         dataset = for_trials(dataset, config.training.batch_size)
     outline = outlined(parts.build, config.model, dataset)

@@ -91,7 +91,7 @@ def test_pictures_have_a_curve_for_each_series() -> None:
     outcomes = {cell.name: outcome_of(cell) for cell in paper.cells(Scope())}
     figure, times = paper.findings(outcomes, Scope()).pictures
     (panel,) = figure.panels
-    assert [line.name for line in panel.lines] == [
+    assert [line.name for line in panel.series] == [
         "paper, sequential",
         "paper, parallel",
         "sequential",
@@ -99,5 +99,5 @@ def test_pictures_have_a_curve_for_each_series() -> None:
         "parallel (4)",
         "parallel (8)",
     ]
-    assert all(line.x == EPOCHS for line in panel.lines)
-    assert all(len(line.x) == len(line.y) for panel in times.panels for line in panel.lines)
+    assert all(line.x == EPOCHS for line in panel.series)
+    assert all(len(line.x) == len(line.y) for panel in times.panels for line in panel.series)

@@ -42,7 +42,7 @@ def test_tables_by_hand() -> None:
     assert in_step.mean == pytest.approx(asynchronous.mean + 0.1)
     assert difference.ours == pytest.approx([-0.1] * 5)
     assert [entry.mean for entry in speed_ups.entries] == [1.0, 4.0, 4.0, 4.0] * len(SERVERS)
-    assert [line.y[-1] for line in found.pictures[0].panels[0].lines] == pytest.approx([0.46, 0.56])
+    assert [line.y[-1] for line in found.pictures[0].panels[0].series] == pytest.approx([0.46, 0.56])
 
 
 def test_the_interval_is_that_of_pairs() -> None:

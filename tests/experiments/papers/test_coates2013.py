@@ -56,4 +56,4 @@ def test_the_picture() -> None:
         scope = Scope(quick=quick)
         outcomes = {cell.name: outcome_of(cell) for cell in paper.cells(scope)}
         (picture,) = paper.findings(outcomes, scope).pictures
-        assert len(picture.panels[0].lines) == curves
+        assert len(picture.panels[0].series) == curves

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from matplotlib.figure import Figure
 
-from anabranch.experiments.findings import Comparison, Entry, Line, Panel, Picture, averages, markdown
+from anabranch.experiments.findings import Comparison, Entry, Picture, averages, markdown
 from anabranch.experiments.results import draw_picture
 from anabranch.utils.charts import Axis, ChartSpec, Series
 from anabranch.utils.plotting import draw_chart
@@ -71,10 +71,10 @@ def test_averages_and_deviations() -> None:
 @pytest.mark.parametrize("log", [False, True])
 def test_a_picture_is_the_same_bytes_again(tmp_path: Path, log: bool) -> None:
     lines = (
-        Line("paper", (1.0, 40.0), (16500.0, 900.0), paper=True),
-        Line("ours", (1.0, 40.0), (8.0, 1.0), (0.5, 0.0)),
+        Series("paper", (1.0, 40.0), (16500.0, 900.0), reference=True),
+        Series("ours", (1.0, 40.0), (8.0, 1.0), (0.5, 0.0)),
     )
-    panel = Panel("workers", "seconds", lines, log_x=log, log_y=log)
+    panel = ChartSpec(lines, Axis("workers", log=log), Axis("seconds", log=log, from_zero=True))
     picture = Picture("figure-1", "Time against workers", (panel, panel))
     bytes_ = []
     for folder in (tmp_path / "a", tmp_path / "b"):

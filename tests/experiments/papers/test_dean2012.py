@@ -104,8 +104,8 @@ def test_the_order_by_hand() -> None:
 def test_pictures() -> None:
     paper, scope = Dean2012(), Scope(quick=True)
     outcomes = {cell.name: outcome_of(cell) for cell in paper.cells(scope)}
-    curves, machines, shared = (picture.panels[0].lines for picture in paper.findings(outcomes, scope).pictures)
-    assert [line.name for line in shared if not line.paper] == [one.name for one in SHARED]
+    curves, machines, shared = (picture.panels[0].series for picture in paper.findings(outcomes, scope).pictures)
+    assert [line.name for line in shared if not line.reference] == [one.name for one in SHARED]
     assert [line.name for line in curves][::4] == ["SGD, 1 machine", "Downpour, Adagrad, 16 machines"]
     assert (curves[0].x, curves[0].y) == ((100, 200, 300), (10, 4, 2))
     reached = {line.name: line.x for line in machines}

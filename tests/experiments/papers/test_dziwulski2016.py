@@ -54,4 +54,4 @@ def test_tables_by_hand() -> None:
     parts, pipeline = four.entries[:2]
     assert (parts.ours, parts.note) == ((22.0,), "11 x 2.0 s, 6 MB a pass")
     assert (pipeline.ours, pipeline.note) == ((), f"not in {ROUNDS} x 2.0 s, 6 MB a pass")
-    assert len(found.pictures[0].panels[0].lines) == 4
+    assert len(found.pictures[0].panels[0].series) == 4

@@ -113,14 +113,14 @@ def test_what_never_reached_the_target_is_missing() -> None:
         tables["Table 2"]
     )
     pictures = {picture.name: picture for picture in found.pictures}
-    paper, ours = pictures["fixed-tasks-per-node"].panels[-1].lines
+    paper, ours = pictures["fixed-tasks-per-node"].panels[-1].series
     assert (paper.x[-1], ours.x[-1]) == (32, 28)
 
 
 def test_without_the_time_of_one_core_there_is_no_speed_up(tmp_path: Path) -> None:
     tables, found = findings(quick=True, never=("fetch-put-drawn-1-on-1",))
     assert [one.ours for one in tables["Table 2, speed-up"].entries] == [(), (), ()]
-    assert not any(line.x for line in found.pictures[-1].panels[1].lines)
+    assert not any(line.x for line in found.pictures[-1].panels[1].series)
     for picture in found.pictures[-2:]:
         assert draw_picture(picture, tmp_path)
 
@@ -131,7 +131,7 @@ def test_iterations_by_hand() -> None:
     assert (measured.ours, measured.note) == ((1.5,), "measured on MPI, this machine")
     assert (one.ours, two.label) == ((1.0,), "2 cores")
     assert two.ours == pytest.approx((100 / 75,))
-    (times,) = found.pictures[0].panels[0].lines
+    (times,) = found.pictures[0].panels[0].series
     assert (times.x[0], times.y[0]) == (1, 100 * 100.0)  # one epoch was simulated
 
 
@@ -140,8 +140,8 @@ def test_without_mpi_the_simulated_rows_are_left() -> None:
     assert {cell.name for cell in left_out} == {"iterations-measured-1", "iterations-measured-2"}
     (with_mpi, whole), (without, found) = findings(quick=True), findings(quick=True, measured=False)
     assert without["Cores vs speed-up"].entries == with_mpi["Cores vs speed-up"].entries[1:]
-    assert [line.name for line in whole.pictures[0].panels[1].lines][2:] == ["measured on MPI"]
-    assert found.pictures[0].panels[1].lines == whole.pictures[0].panels[1].lines[:2]
+    assert [line.name for line in whole.pictures[0].panels[1].series][2:] == ["measured on MPI"]
+    assert found.pictures[0].panels[1].series == whole.pictures[0].panels[1].series[:2]
     assert (found.tables[1:], found.pictures[1:]) == (whole.tables[1:], whole.pictures[1:])
 
 
@@ -151,6 +151,6 @@ def test_other_strategies() -> None:
     assert list(dict.fromkeys(one.series for one in entries)) == [method.name for method in OTHERS]
     assert all(one.paper is None for one in entries)
     assert found.pictures[-1].name == "beyond-20-cores"
-    lines = found.pictures[-1].panels[1].lines
+    lines = found.pictures[-1].panels[1].series
     assert lines[1].name == OTHERS[0].name
     assert lines[1].y == (8.0, 16.0, 20.0, 24.0, 32.0)

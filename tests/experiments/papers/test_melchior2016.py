@@ -30,7 +30,7 @@ def test_table_curves_and_claims(off: float, holds: list[bool]) -> None:
     claims = judged({"paper": PAPER.title, "tables": [found.tables[0].as_data()]})
     assert [claim.outcome == REPRODUCED for claim in claims] == holds * 2
     assert f"from the reference by up to {abs(off):.2f} nats" in answer(found)[0]
-    line = found.pictures[0].panels[1].lines[1]
+    line = found.pictures[0].panels[1].series[1]
     assert (*line.x, *line.y) == pytest.approx((2, -183.36 + off))
 
 

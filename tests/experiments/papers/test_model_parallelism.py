@@ -41,8 +41,8 @@ def test_rows_and_curves_by_hand() -> None:
     assert (sixteen.paper, sixteen.note) == (3.0, "simulated")
     assert sixteen.mean == pytest.approx(16 / 1.5)
     paper, ours = SMALL.lines(outcomes)
-    assert (paper.x, paper.y, paper.paper) == ((16,), (3.0,), True)
-    assert (ours.x, ours.y[:2], ours.paper) == ((1, 2, 16), (1, 2), False)
+    assert (paper.x, paper.y, paper.reference) == ((16,), (3.0,), True)
+    assert (ours.x, ours.y[:2], ours.reference) == ((1, 2, 16), (1, 2), False)
 
 
 @pytest.mark.parametrize(

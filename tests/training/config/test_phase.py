@@ -4,6 +4,7 @@ from typing import Any
 
 import pytest
 
+from anabranch.data.legacy.rules import translate_rules
 from anabranch.errors import UsageError
 from anabranch.optim import Rule
 from anabranch.strategies import Convergence, FixedEpochs
@@ -82,7 +83,7 @@ def test_minibatches_of_few_examples(examples: int, workers: int, batch: int) ->
 
 def test_minibatches_of_release_0_1_0() -> None:
     """A run that began there may still have to choose them: the rest of a sweep."""
-    assert [fitting_batch(examples, 1, 1) for examples in (455, 120, 3, 6400)] == [7, 2, 2, 100]
+    assert [fitting_batch(examples, 1, translate_rules(1)) for examples in (455, 120, 3, 6400)] == [7, 2, 2, 100]
     config = updated(Config(), {"run": {"rules": 1}}, "test")
     assert settled(config, 455).training.batch_size == 7
 

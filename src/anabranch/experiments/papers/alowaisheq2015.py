@@ -9,9 +9,10 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from anabranch.experiments.cell import Cell, Outcome
-from anabranch.experiments.findings import Comparison, Entry, Findings, Known, Line, Panel, Picture, averages, whole
+from anabranch.experiments.findings import Comparison, Entry, Findings, Known, Picture, averages, whole
 from anabranch.experiments.paper import Repeats, Scope
 from anabranch.objectives import Precision
+from anabranch.utils.charts import Axis, ChartSpec, Series
 
 EPOCHS = (100, 200, 250, 500)
 ROUND = 5  # their epochs in one of ours: iterations between two averages
@@ -205,30 +206,35 @@ def _others(quick: bool) -> tuple[Variant, ...]:
 def _curves(table: Comparison, quick: bool) -> Picture:
     """Figure 3."""
     epochs = _epochs(quick)
-    lines = [Line(f"paper, {name}", epochs, values[: len(epochs)], paper=True) for name, values in ACCURACY.items()]
+    lines = [
+        Series(f"paper, {name}", epochs, values[: len(epochs)], reference=True) for name, values in ACCURACY.items()
+    ]
     for name in dict.fromkeys(entry.series for entry in table.entries):
         means, spreads = averages([entry.ours for entry in table.entries if entry.series == name])
-        lines.append(Line(name, epochs, means, spreads))
+        lines.append(Series(name, epochs, means, spreads))
     return Picture(
-        "figure-3", "Accuracy against epochs", (Panel("epochs", "accuracy, %", tuple(lines), from_zero=False),)
+        "figure-3", "Accuracy against epochs", (ChartSpec(tuple(lines), Axis("epochs"), Axis("accuracy, %")),)
     )
 
 
 def _times(table: Comparison, quick: bool) -> Picture:
     """Figures 4 and 5."""
     epochs = _epochs(quick)
-    by_epochs: list[Line] = []
-    by_workers: list[Line] = []
+    by_epochs: list[Series] = []
+    by_workers: list[Series] = []
     for workers in _workers(quick):
         paper = tuple(_ratio(workers, at) for at in range(len(epochs)))
-        by_epochs.append(Line(f"paper, {workers} workers", epochs, paper, paper=True))
+        by_epochs.append(Series(f"paper, {workers} workers", epochs, paper, reference=True))
         chosen = [e.ours for e in table.entries if e.series == f"parallel ({workers})" and e.note == "simulated"]
-        by_epochs.append(Line(f"{workers} workers, simulated", epochs, *averages(chosen)))
+        by_epochs.append(Series(f"{workers} workers, simulated", epochs, *averages(chosen)))
     counts = _workers(quick)
     for at, number in enumerate(epochs):
-        by_workers.append(Line(f"paper, {number}", counts, tuple(_ratio(n, at) for n in counts), paper=True))
-        ours = tuple(line.y[at] for line in by_epochs if not line.paper)
-        by_workers.append(Line(f"{number} epochs", counts, ours))
+        by_workers.append(Series(f"paper, {number}", counts, tuple(_ratio(n, at) for n in counts), reference=True))
+        ours = tuple(line.y[at] for line in by_epochs if not line.reference)
+        by_workers.append(Series(f"{number} epochs", counts, ours))
     unit = "time, multiple of sequential"
-    panels = (Panel("epochs", unit, tuple(by_epochs)), Panel("workers", unit, tuple(by_workers)))
+    panels = (
+        ChartSpec(tuple(by_epochs), Axis("epochs"), Axis(unit, from_zero=True)),
+        ChartSpec(tuple(by_workers), Axis("workers"), Axis(unit, from_zero=True)),
+    )
     return Picture("figures-4-and-5", "Time against epochs, and against workers", panels)

@@ -12,9 +12,10 @@ from dataclasses import dataclass
 from scipy.stats import ttest_1samp
 
 from anabranch.experiments.cell import Cell, Outcome
-from anabranch.experiments.findings import Comparison, Entry, Findings, Line, Panel, Picture, averages, whole
+from anabranch.experiments.findings import Comparison, Entry, Findings, Picture, averages, whole
 from anabranch.experiments.paper import Repeats, Scope
 from anabranch.objectives import Precision
+from anabranch.utils.charts import Axis, ChartSpec, Series
 from anabranch.utils.formatting import counted
 
 NETWORK = "cnn:conv32@5-max2-conv64@5-max2-2000-dropout0.5-200-10"
@@ -121,6 +122,6 @@ def _speed_ups(outcomes: Mapping[str, Outcome]) -> Comparison:
 def _curves(outcomes: Mapping[str, Outcome], scope: Scope) -> Picture:
     epochs = tuple(float(number) for number in range(1, _epochs(scope) + 1))
     runs = {way: _test_errors(outcomes, way, scope) for way in WAYS}
-    lines = tuple(Line(way, epochs, *averages(list(zip(*found, strict=True)))) for way, found in runs.items())
-    panel = Panel("epochs", "test error, %", lines, log_y=True, from_zero=False)
+    lines = tuple(Series(way, epochs, *averages(list(zip(*found, strict=True)))) for way, found in runs.items())
+    panel = ChartSpec(lines, Axis("epochs"), Axis("test error, %", log=True))
     return Picture("errors", "Test error after each epoch", (panel,))

@@ -10,11 +10,12 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from anabranch.experiments.cell import Cell, Outcome
-from anabranch.experiments.findings import Comparison, Entry, Findings, Panel, Picture, whole
+from anabranch.experiments.findings import Comparison, Entry, Findings, Picture, whole
 from anabranch.experiments.model_parallelism import Shared
 from anabranch.experiments.paper import Repeats, Scope
 from anabranch.experiments.papers.dean2012.model_parallelism import PICTURES
 from anabranch.objectives import Precision
+from anabranch.utils.charts import Axis, ChartSpec
 
 WHERE = ("--cluster", "cots-2013", "--tasks-per-node", "4")
 MACHINES, GPUS = 1000, 12
@@ -117,5 +118,5 @@ def _errors(outcomes: Mapping[str, Outcome]) -> Comparison:
 
 def _picture(outcomes: Mapping[str, Outcome], scope: Scope) -> Picture:
     lines = tuple(line for one in _timed(scope) for line in one.lines(outcomes))
-    panel = Panel("GPUs", "speed-up", lines, log_x=True, log_y=True)
+    panel = ChartSpec(lines, Axis("GPUs", log=True), Axis("speed-up", log=True, from_zero=True))
     return Picture("speed-up", "One network on several GPUs, against one", (panel,))

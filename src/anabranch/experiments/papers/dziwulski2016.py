@@ -14,10 +14,11 @@ from functools import partial
 from torch import nn
 
 from anabranch.experiments.cell import Cell, Outcome
-from anabranch.experiments.findings import Comparison, Entry, Findings, Line, Panel, Picture, averages, whole
+from anabranch.experiments.findings import Comparison, Entry, Findings, Picture, averages, whole
 from anabranch.experiments.paper import Repeats, Scope
 from anabranch.models import mlp
 from anabranch.objectives import Precision
+from anabranch.utils.charts import Axis, ChartSpec, Series
 
 SIZES = (784, 300, 100, 100, 10)
 NETWORK = f"mlp:{'-'.join(map(str, SIZES))}"
@@ -210,6 +211,6 @@ def _curves(outcomes: Mapping[str, Outcome], scope: Scope) -> Picture:
     lines = []
     for way in WAYS:
         runs = [_test_errors(outcomes[_trained(way, seed).name]) for seed in _seeds(scope)]
-        lines.append(Line(way, passes, *averages(list(zip(*runs, strict=True)))))
-    panel = Panel("passes over the data", "test error, %", tuple(lines), log_y=True, from_zero=False)
+        lines.append(Series(way, passes, *averages(list(zip(*runs, strict=True)))))
+    panel = ChartSpec(tuple(lines), Axis("passes over the data"), Axis("test error, %", log=True))
     return Picture("errors", "Test error after each pass", (panel,))

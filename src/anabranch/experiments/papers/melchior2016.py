@@ -9,9 +9,10 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from anabranch.experiments.cell import Cell, Outcome
-from anabranch.experiments.findings import Comparison, Entry, Findings, Line, Panel, Picture, averages, whole
+from anabranch.experiments.findings import Comparison, Entry, Findings, Picture, averages, whole
 from anabranch.experiments.paper import Repeats, Scope
 from anabranch.objectives import Precision
+from anabranch.utils.charts import Axis, ChartSpec, Series
 
 SEEDS = Repeats(5, "seeds")
 PRESETS = {"centred": "melchior", "plain": "melchior-plain"}
@@ -75,14 +76,14 @@ def _curves(outcomes: Mapping[str, Outcome], scope: Scope) -> Picture:
     panels = []
     for images in BINARISED:
         lines = tuple(_line(machine, _runs(outcomes, machine, images, scope)) for machine in PRESETS)
-        panels.append(Panel(f"epochs ({images})", "test log-likelihood, nats", lines, from_zero=False))
+        panels.append(ChartSpec(lines, Axis(f"epochs ({images})"), Axis("test log-likelihood, nats")))
     return Picture("likelihood", "Test log-likelihood on MNIST and on its inverse", tuple(panels))
 
 
-def _line(name: str, runs: list[Outcome]) -> Line:
+def _line(name: str, runs: list[Outcome]) -> Series:
     found: dict[float, list[float]] = {}
     for run in runs:
         for line in run.epochs["1"]:
             if "log_likelihood" in line:
                 found.setdefault(line["epoch"] + 1, []).append(line["log_likelihood"])
-    return Line(name, tuple(found), *averages(list(found.values())))
+    return Series(name, tuple(found), *averages(list(found.values())))

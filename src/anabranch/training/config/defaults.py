@@ -37,8 +37,7 @@ They are chosen together, by what is known before a run begins. `benchmarks/READ
 from collections.abc import Collection
 from dataclasses import dataclass, field
 
-from anabranch.data import TODAY, Rules
-from anabranch.data.legacy.rules import translate_rules
+from anabranch.data.behavior import CURRENT, Behavior
 from anabranch.optim import RuleName
 from anabranch.strategies.declaration import SIGNED_RULE, Entry
 from anabranch.utils.formatting import counted
@@ -228,13 +227,13 @@ class RBMStepRules(StepRules):
         return max(super().batch(), company)
 
 
-def fitting_batch(examples: int, workers: int, rules: Rules = TODAY) -> int:
+def fitting_batch(examples: int, workers: int, behavior: Behavior = CURRENT) -> int:
     """Examples of a minibatch on each worker, where all share out one.
 
-    It is 100; of few examples, over all workers, a 64th, but at least 20, or an eighth of fewer than 160. By the rules
-    of release 0.1.0 it was a 64th of however few.
+    It is 100; of few examples, over all workers, a 64th, but at least 20, or an eighth of fewer than 160. Without
+    `behavior.minimum_batch` it is a 64th of however few.
     """
-    return _batch(examples // workers, LEAST_BATCH // workers if translate_rules(rules).minimum_batch else 0)
+    return _batch(examples // workers, LEAST_BATCH // workers if behavior.minimum_batch else 0)
 
 
 def _batch(share: int, least: int) -> int:

@@ -7,7 +7,7 @@ from dataclasses import dataclass, fields, replace
 from math import inf
 from typing import Any, TypeVar
 
-from anabranch.data import TODAY, Rules
+from anabranch.data.behavior import CURRENT, Behavior
 from anabranch.errors import UsageError, flag, unknown_name
 from anabranch.optim import WEIGHT_DECAY, Decay, Rule, RuleName, Schedule
 from anabranch.strategies import Convergence, FixedEpochs, Patience, Stopping
@@ -71,7 +71,9 @@ class PhaseOptions:
             clip_norm=trained.clipping(batch) if self.clip_norm is None else self.clip_norm,
         )
 
-    def settled(self, strategy: Capabilities, workers: int, examples: int, rules: Rules = TODAY) -> "PhaseOptions":
+    def settled(
+        self, strategy: Capabilities, workers: int, examples: int, behavior: Behavior = CURRENT
+    ) -> "PhaseOptions":
         """With the momenta and the batch size that were left open, for `workers` that share so many examples.
 
         The early momentum is at most the later one, so that `--momentum 0` is plain descent from the first epoch on.
@@ -80,7 +82,7 @@ class PhaseOptions:
         momentum = usual if self.momentum is None else self.momentum
         early = _early(self.early_momentum, momentum)
         sharing = 1 if strategy.minimises else workers  # a batch of which all compute portions is not shared out
-        batch = fitting_batch(examples, sharing, rules) if self.batch_size is None else self.batch_size
+        batch = fitting_batch(examples, sharing, behavior) if self.batch_size is None else self.batch_size
         return replace(self, momentum=momentum, early_momentum=early, batch_size=batch)
 
     @property

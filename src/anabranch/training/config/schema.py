@@ -10,8 +10,10 @@ import tyro
 
 from anabranch.data import TODAY, Rules, Scale
 from anabranch.data.augmentation.description import Augmentation
+from anabranch.data.behavior import Behavior
 from anabranch.data.formats.content import Header
 from anabranch.data.labels import Problem
+from anabranch.data.legacy.rules import translate_rules
 from anabranch.data.scaling import Binary
 from anabranch.models import Activation, Start, VisibleUnits
 from anabranch.objectives import Outputs, Precision
@@ -312,6 +314,11 @@ class RunOptions:
     rules: Rules = TODAY
     """Version of the rules that read and scale files and choose defaults.
     2 is current. 1 and 3 are those of older runs, which keep them when resumed (docs/data.md)."""
+
+    @property
+    def behavior(self) -> Behavior:
+        """The named settings that `rules` stands for."""
+        return translate_rules(self.rules)
 
 
 @dataclass(frozen=True)

@@ -80,7 +80,7 @@ def _first(config: Config, trained: StepRules) -> TrainingOptions:
     if _suits(config, phase):
         return phase.suited(trained).within(config.training)
     of = config.capabilities(), trained.workers, trained.examples
-    return phase.settled(*of, config.run.rules).within(config.training)
+    return phase.settled(*of, config.run.behavior).within(config.training)
 
 
 def _begun(config: Config, trained: StepRules) -> ModelOptions:
@@ -105,7 +105,7 @@ def _second(config: Config, examples: int, *, layerwise: bool, few: bool) -> Fin
     phase = PhaseOptions.of(config.finetuning)
     strategy, workers = config.capabilities(config.finetuning_strategy), config.finetuning_workers
     if not (layerwise and _suits(config, phase)):
-        return phase.settled(strategy, workers, examples, config.run.rules).within(config.finetuning)
+        return phase.settled(strategy, workers, examples, config.run.behavior).within(config.finetuning)
     trained = StepRules(strategy, workers, examples, pretrained=True)
     if few and not trained.sluggish and isinstance(phase.learning_rate, Usual):
         phase = replace(phase, learning_rate=Usual(CAUTIOUS_RATE))
@@ -138,6 +138,6 @@ def with_scale(config: Config) -> Config:
 def _suits(config: Config, phase: PhaseOptions) -> bool:
     """Whether what `phase` leaves open is to suit what it trains."""
     steps = config.training.steps
-    if config.run.rules == 1:  # release 0.1.0 knew none that do
+    if not config.run.behavior.suited_steps:
         return False
     return steps == "suited" or (steps == "auto" and isinstance(phase.learning_rate, Usual))

@@ -9,10 +9,11 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from anabranch.experiments.cell import Cell, Outcome
-from anabranch.experiments.findings import Comparison, Entry, Findings, Line, Panel, Picture, whole
+from anabranch.experiments.findings import Comparison, Entry, Findings, Picture, whole
 from anabranch.experiments.paper import Repeats, Scope
 from anabranch.experiments.papers.dean2012 import model_parallelism, warm_start
 from anabranch.objectives import Precision
+from anabranch.utils.charts import Axis, ChartSpec, Series
 
 # The runs of Dean et al. 2012: methods with their options and rates, machines, and the command of each cell.
 
@@ -181,8 +182,12 @@ class _Found:
             epochs = self._epochs(method, machines)
             seconds = tuple(float(epoch["virtual_clock"]) for epoch in epochs)
             errors = tuple(100 * float(epoch["test_error"]) for epoch in epochs)
-            lines.append(Line(_said(method, machines), seconds, errors))
-        panel = Panel("seconds since the warm start", "test error, %", tuple(lines), log_x=True, log_y=True)
+            lines.append(Series(_said(method, machines), seconds, errors))
+        panel = ChartSpec(
+            tuple(lines),
+            Axis("seconds since the warm start", log=True),
+            Axis("test error, %", log=True, from_zero=True),
+        )
         return Picture("error-against-time", "Error against time", (panel,))
 
     def machines(self) -> Picture:
@@ -191,8 +196,10 @@ class _Found:
         for method in METHODS:
             times = {machines: self._time(method, machines) for machines in method.of(quick=self.quick)}
             reached = {machines: time for machines, time in times.items() if time is not None}
-            lines.append(Line(method.name, tuple(reached), tuple(reached.values())))
-        panel = Panel("machines that compute", f"seconds to {GOAL}", tuple(lines), log_x=True, log_y=True)
+            lines.append(Series(method.name, tuple(reached), tuple(reached.values())))
+        panel = ChartSpec(
+            tuple(lines), Axis("machines that compute", log=True), Axis(f"seconds to {GOAL}", log=True, from_zero=True)
+        )
         return Picture("time-against-machines", f"Time to a test error of {GOAL}", (panel,))
 
     def _how(self, method: Method, machines: int) -> str:

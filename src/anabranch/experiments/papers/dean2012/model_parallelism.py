@@ -7,8 +7,9 @@ network is as fast on 8 of them as in the paper; what pictures gain follows from
 from collections.abc import Mapping
 
 from anabranch.experiments.cell import Outcome
-from anabranch.experiments.findings import Comparison, Line, Panel, Picture
+from anabranch.experiments.findings import Comparison, Picture
 from anabranch.experiments.model_parallelism import Shared
+from anabranch.utils.charts import Axis, ChartSpec, Series
 
 WHERE = ("--cluster", "distbelief-2012", "--tasks-per-node", "1")
 
@@ -44,6 +45,8 @@ def speed_ups(outcomes: Mapping[str, Outcome]) -> Comparison:
 
 def picture(outcomes: Mapping[str, Outcome]) -> Picture:
     """Speed-up against machines."""
-    lines: list[Line] = [line for one in SHARED for line in one.lines(outcomes)]
-    panel = Panel("machines of one replica", "speed-up", tuple(lines), log_x=True, log_y=True)
+    lines: list[Series] = [line for one in SHARED for line in one.lines(outcomes)]
+    panel = ChartSpec(
+        tuple(lines), Axis("machines of one replica", log=True), Axis("speed-up", log=True, from_zero=True)
+    )
     return Picture("model-parallelism", "Speed-up of one replica on several machines", (panel,))

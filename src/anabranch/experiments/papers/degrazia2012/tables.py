@@ -9,7 +9,7 @@ from dataclasses import replace
 from statistics import mean
 
 from anabranch.experiments.cell import Outcome
-from anabranch.experiments.findings import Comparison, Entry, Line, Panel, Picture, averages, whole
+from anabranch.experiments.findings import Comparison, Entry, Picture, averages, whole
 from anabranch.experiments.papers.degrazia2012 import cells as cells
 from anabranch.experiments.papers.degrazia2012.cells import (
     EPOCHS,
@@ -23,6 +23,7 @@ from anabranch.experiments.papers.degrazia2012.cells import (
     virtual_seconds,
     wall_seconds,
 )
+from anabranch.utils.charts import Axis, ChartSpec, Series
 from anabranch.utils.formatting import counted
 
 FIXED_ERROR, FIXED_SECONDS = {1: 1.14, MANY: 1.62}, {1: 16_500.0, MANY: 900.0}
@@ -187,12 +188,15 @@ def _both(
     paper: tuple[Mapping[int, float], Mapping[int, float]],
 ) -> Picture:
     errors, seconds = (
-        (Line("paper", tuple(known), tuple(known.values()), paper=True), _line("ours", counts, tables[table].entries))
+        (
+            Series("paper", tuple(known), tuple(known.values()), reference=True),
+            _line("ours", counts, tables[table].entries),
+        )
         for known, table in zip(paper, (f"{figure}, error", f"{figure}, time"), strict=True)
     )
     panels = (
-        Panel("workers", ERROR, errors, log_x=True),
-        Panel("workers", SECONDS, seconds, log_x=True, log_y=True),
+        ChartSpec(errors, Axis("workers", log=True), Axis(ERROR, from_zero=True)),
+        ChartSpec(seconds, Axis("workers", log=True), Axis(SECONDS, log=True, from_zero=True)),
     )
     return Picture(name, title, panels)
 
@@ -203,14 +207,14 @@ def _by_layer(tables: Mapping[str, Comparison], extent: Extent) -> Picture:
         for name in ("Figure 2b", "Figure 2b, epochs")
     )
     panels = (
-        Panel("workers", SECONDS, seconds, log_x=True, log_y=True),
-        Panel("workers", "epochs", epochs, log_x=True),
+        ChartSpec(seconds, Axis("workers", log=True), Axis(SECONDS, log=True, from_zero=True)),
+        ChartSpec(epochs, Axis("workers", log=True), Axis("epochs", from_zero=True)),
     )
     return Picture("figure-2b", "Each layer until convergence", panels)
 
 
 def _follow_up(tables: Mapping[str, Comparison], extent: Extent) -> Picture:
-    def lines(table: Comparison) -> tuple[Line, ...]:
+    def lines(table: Comparison) -> tuple[Series, ...]:
         found = []
         for n in extent.spread:
             products = [batch * workers for batch, workers in pairs(extent) if workers == n]
@@ -219,8 +223,8 @@ def _follow_up(tables: Mapping[str, Comparison], extent: Extent) -> Picture:
 
     x, epochs, errors = "minibatch x workers", tables["Follow-up, epochs"], tables["Follow-up, error"]
     panels = (
-        Panel(x, "epochs until convergence", lines(epochs), log_x=True),
-        Panel(x, "reconstruction error then", lines(errors), log_x=True),
+        ChartSpec(lines(epochs), Axis(x, log=True), Axis("epochs until convergence", from_zero=True)),
+        ChartSpec(lines(errors), Axis(x, log=True), Axis("reconstruction error then", from_zero=True)),
     )
     return Picture("follow-up", "Convergence of the first layer against minibatch x workers", panels)
 
@@ -228,7 +232,9 @@ def _follow_up(tables: Mapping[str, Comparison], extent: Extent) -> Picture:
 def _recipes(tables: Mapping[str, Comparison]) -> Picture:
     errors, times = tables["Improved recipe, error"], tables["Improved recipe, time"]
     lines = [_line(entry.label, time.ours, (entry,)) for entry, time in zip(errors.entries, times.entries, strict=True)]
-    panel = Panel("seconds of an epoch of each layer (simulated)", ERROR, tuple(lines), log_x=True)
+    panel = ChartSpec(
+        tuple(lines), Axis("seconds of an epoch of each layer (simulated)", log=True), Axis(ERROR, from_zero=True)
+    )
     return Picture("improved-recipe", "Recipes: error against time", (panel,))
 
 
@@ -236,5 +242,5 @@ def _series(table: Comparison, name: str) -> list[Entry]:
     return [entry for entry in table.entries if entry.series == name]
 
 
-def _line(name: str, x: Sequence[float], entries: Sequence[Entry]) -> Line:
-    return Line(name, tuple(x), *averages([entry.ours for entry in entries]))
+def _line(name: str, x: Sequence[float], entries: Sequence[Entry]) -> Series:
+    return Series(name, tuple(x), *averages([entry.ours for entry in entries]))

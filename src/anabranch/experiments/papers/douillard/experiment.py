@@ -7,9 +7,10 @@ from dataclasses import dataclass
 from typing import Any
 
 from anabranch.experiments.cell import MODULE, Cell, Outcome
-from anabranch.experiments.findings import Comparison, Entry, Findings, Line, Panel, Picture, whole
+from anabranch.experiments.findings import Comparison, Entry, Findings, Picture, whole
 from anabranch.experiments.paper import Repeats, Scope
 from anabranch.objectives import Precision
+from anabranch.utils.charts import Axis, ChartSpec, Series
 
 Methods = Mapping[str, dict[str, Any]]
 SEEDS = Repeats(3, "seeds")
@@ -156,9 +157,10 @@ class Douillard2026:
 
         def picture() -> list[Picture]:
             shown, millions = ("1 learner", "4 learners", "16 learners"), tuple(chips / 1e6 for chips in CHIPS)
-            lines = [Line(label, millions, ours(label)) for label in shown]
-            lines += [Line(f"{label}, paper", millions, _TABLE_2026[label][1], paper=True) for label in shown]
-            return [Picture("goodput", "Goodput under failures", (Panel("million chips", "goodput, %", tuple(lines)),))]
+            lines = [Series(label, millions, ours(label)) for label in shown]
+            lines += [Series(f"{label}, paper", millions, _TABLE_2026[label][1], reference=True) for label in shown]
+            chart = ChartSpec(tuple(lines), Axis("million chips"), Axis("goodput, %", from_zero=True))
+            return [Picture("goodput", "Goodput under failures", (chart,))]
 
         fit = (
             f"A failure stops its learner for {fitted_pause(_ELASTIC)} s, fitted to the row of 1 learner "

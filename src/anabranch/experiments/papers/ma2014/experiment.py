@@ -9,11 +9,12 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from anabranch.experiments.cell import Cell, Outcome
-from anabranch.experiments.findings import Comparison, Entry, Findings, Line, Panel, Picture, whole
+from anabranch.experiments.findings import Comparison, Entry, Findings, Picture, whole
 from anabranch.experiments.paper import Repeats, Scope
 from anabranch.experiments.papers.ma2014 import runs as runs
 from anabranch.experiments.papers.ma2014.runs import MA, NODES, TARGET, TASKS, Method
 from anabranch.objectives import Precision
+from anabranch.utils.charts import Axis, ChartSpec, Series
 
 TABLES: dict[str, dict[int, tuple[float, float]]] = {
     NODES: {
@@ -157,13 +158,18 @@ class _Found:
         """Cores against time and speed-up, with a fixed amount of work."""
         rows = self.outcomes[runs.shared().name].rows
         cores = tuple(row["workers"] for row in rows)
-        time = Line("simulated", cores, tuple(ITERATIONS * row["virtual_seconds"] for row in rows))
+        time = Series("simulated", cores, tuple(ITERATIONS * row["virtual_seconds"] for row in rows))
         ours = self._shared_speed_ups()
-        said = Line(f"slides: nearly linear to about {LINEAR_UNTIL}", (1, LINEAR_UNTIL), (1, LINEAR_UNTIL), paper=True)
-        lines = [said, Line("simulated", tuple(ours), tuple(ours.values()))]
+        said = Series(
+            f"slides: nearly linear to about {LINEAR_UNTIL}", (1, LINEAR_UNTIL), (1, LINEAR_UNTIL), reference=True
+        )
+        lines = [said, Series("simulated", tuple(ours), tuple(ours.values()))]
         if self.measured:
-            lines.append(Line("measured on MPI", (1, 2), (1, self._measured())))
-        panels = (Panel("cores", "seconds", (time,)), Panel("cores", "speed-up", tuple(lines)))
+            lines.append(Series("measured on MPI", (1, 2), (1, self._measured())))
+        panels = (
+            ChartSpec((time,), Axis("cores"), Axis("seconds", from_zero=True)),
+            ChartSpec(tuple(lines), Axis("cores"), Axis("speed-up", from_zero=True)),
+        )
         return Picture("hundred-iterations", f"{ITERATIONS} iterations", panels)
 
     def curves(self, name: str, title: str, layouts: tuple[str, ...]) -> Picture:
@@ -171,9 +177,9 @@ class _Found:
         theirs, ours, speed_ups = [], [], []
         for fixed in layouts:
             cores, figures = tuple(TABLES[fixed]), TABLES[fixed].values()
-            theirs.append(Line(f"Ma, {fixed}", cores, tuple(seconds for seconds, _ in figures), paper=True))
+            theirs.append(Series(f"Ma, {fixed}", cores, tuple(seconds for seconds, _ in figures), reference=True))
             ours.append(self._times(MA, fixed, f"ours, {fixed}"))
-            speed_ups.append(Line(f"Ma, {fixed}", cores, tuple(up for _, up in figures), paper=True))
+            speed_ups.append(Series(f"Ma, {fixed}", cores, tuple(up for _, up in figures), reference=True))
             speed_ups.append(self._rises(MA, fixed, f"ours, {fixed}"))
         return Picture(name, title, (_time(theirs), *_panels(ours, speed_ups)))
 
@@ -197,10 +203,10 @@ class _Found:
         when = f"in epoch {reached}" if reached else f"{100 * (1 - errors[-1]):.1f} % after epoch {len(errors)}"
         return f"simulated, {when}"
 
-    def _times(self, method: Method, fixed: str, name: str) -> Line:
+    def _times(self, method: Method, fixed: str, name: str) -> Series:
         return _line(name, {n: self._time(method, fixed, n) for n in runs.cores(method, fixed, self.quick)})
 
-    def _rises(self, method: Method, fixed: str, name: str) -> Line:
+    def _rises(self, method: Method, fixed: str, name: str) -> Series:
         return _line(name, {n: self._speed_up(method, fixed, n) for n in runs.cores(method, fixed, self.quick)})
 
     def _run(self, method: Method, fixed: str, cores: int) -> Outcome:
@@ -223,15 +229,15 @@ def _known(figure: float | None) -> tuple[float, ...]:
     return () if figure is None else (figure,)
 
 
-def _line(name: str, points: Mapping[int, float | None]) -> Line:
+def _line(name: str, points: Mapping[int, float | None]) -> Series:
     """A curve of what was reached."""
     reached = {x: y for x, y in points.items() if y is not None}
-    return Line(name, tuple(reached), tuple(reached.values()))
+    return Series(name, tuple(reached), tuple(reached.values()))
 
 
-def _panels(times: list[Line], speed_ups: list[Line]) -> tuple[Panel, Panel]:
-    return _time(times), Panel("cores", "speed-up", tuple(speed_ups))
+def _panels(times: list[Series], speed_ups: list[Series]) -> tuple[ChartSpec, ChartSpec]:
+    return _time(times), ChartSpec(tuple(speed_ups), Axis("cores"), Axis("speed-up", from_zero=True))
 
 
-def _time(lines: list[Line]) -> Panel:
-    return Panel("cores", "seconds to 90 %", tuple(lines))
+def _time(lines: list[Series]) -> ChartSpec:
+    return ChartSpec(tuple(lines), Axis("cores"), Axis("seconds to 90 %", from_zero=True))
