@@ -10,7 +10,7 @@ from running import Done, Ran
 from understood import understood
 
 PAGE = "docs/python.md"
-NETWORK, BEST, DATA, SPARSE, SHIFTED, LOOP = texts(PAGE, "python")
+NETWORK, BEST, CALLBACK, DATA, SPARSE, SHIFTED, LOOP = texts(PAGE, "python")
 
 
 def of(ran: Ran, program: str) -> Done:
@@ -39,6 +39,13 @@ def test_it_ends_early_and_keeps_the_best_epoch(ran: Ran) -> None:
     assert ended.errors[kept - 1] == min(ended.errors)
     assert ended.metrics["among three"] > 1 - ended.test_error
     assert f"of which {kept} is kept" in done.said
+
+
+def test_the_callback_stops_at_its_loss(ran: Ran) -> None:
+    done = of(ran, CALLBACK)
+    *earlier, last = done.names["stopped"].losses
+    assert last < 0.5 <= min(earlier)
+    assert "training: at most 50 epochs" in done.said
 
 
 def test_a_loss_that_names_the_network_is_learnt(ran: Ran) -> None:

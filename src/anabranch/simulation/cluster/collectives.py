@@ -319,7 +319,7 @@ def _halving_tree(network: Network, shape: Shape, chunk: float) -> Price:
     return Price(spent, hops * chunk / ranks, "binomial tree")
 
 
-SMALL = 256 * 1024  # bytes of all ranks together; as in comm/mpi/reduce.py, which cannot be read without MPI
+SMALL = 256 * 1024  # bytes of all ranks together; as in comm/reduce.py
 
 
 def interpolate(table: Measured, size: float) -> float:
@@ -350,7 +350,7 @@ def _last_slope(table: Measured) -> float:
 
 
 def ordered(network: Network, shape: Shape, size: float) -> Price:
-    """As Anabranch's own on MPI, which adds in rank order: see `anabranch.comm.mpi.reduce`."""
+    """As Anabranch's own on MPI, which adds in rank order: see `anabranch.comm.reduce`."""
     if shape.ranks <= 2:
         return cheapest(network, shape, size)
     if size * shape.ranks < SMALL:
