@@ -7,7 +7,8 @@ from typing import Any
 import pytest
 from rich.console import Console
 
-from anabranch.simulation.sweep import OVERSUBSCRIBED, captions, exponent, place, relative, timing_table
+from anabranch.cli.simulate import timing_table
+from anabranch.simulation.sweep import OVERSUBSCRIBED, captions, exponent, place, relative
 from anabranch.utils.formatting import digits, seconds_text
 
 

@@ -4,7 +4,6 @@ import os
 import tempfile
 from collections.abc import Sequence
 from dataclasses import dataclass
-from datetime import date
 from pathlib import Path
 from typing import Annotated
 
@@ -14,28 +13,20 @@ import tyro
 from anabranch.cli.finished import check_named
 from anabranch.comm.base import Communicator
 from anabranch.comm.simulated import SimulatedWorld
-from anabranch.comm.tensors import share_text
 from anabranch.errors import UsageError
-from anabranch.objectives import Precision
-from anabranch.simulation.calibration.communication import add_bandwidth, while_others_rest
-from anabranch.simulation.calibration.compute import augmentation_speed
-from anabranch.simulation.calibration.fit import fit
+from anabranch.simulation.calibration.communication import while_others_rest
 from anabranch.simulation.calibration.measurements import (
     COARSE,
     THOROUGH,
     Measurements,
     Say,
     Thoroughness,
-    computing,
-    talking,
 )
-from anabranch.simulation.calibration.report import Computing, about, cluster, sentences
-from anabranch.simulation.cluster import load_cluster, to_toml
-from anabranch.training.device import measured_rates
-from anabranch.training.progress import Silence, make_display
-from anabranch.training.resolve import make_ready
-from anabranch.utils.cores import LoadWatch, cores, disturbance
-from anabranch.utils.files import make_writable_folder, write_text
+from anabranch.simulation.calibration.procedure import measure_communication, measure_computation, write_cluster_file
+from anabranch.simulation.calibration.report import Computing
+from anabranch.training.progress import make_display
+from anabranch.utils.cores import LoadWatch, cores
+from anabranch.utils.files import make_writable_folder
 from anabranch.utils.formatting import quoted
 from anabranch.utils.launch import NOTHING_KEPT, find_mpirun, run_mpirun
 from anabranch.utils.launch_info import own_rank, started_ranks
@@ -49,7 +40,6 @@ Measure how fast this machine trains and how fast its ranks talk, and write that
   mpirun -n 8 anabranch calibrate              the ranks that mpirun or srun started, on one node or several
 """
 IDLE = 0.5  # load average up to which a machine counts as idle
-LIKE = "laptop"  # whose links are taken where there is no MPI
 
 
 @dataclass(frozen=True)
@@ -137,8 +127,8 @@ def _alone(options: CalibrateArguments, how: Thoroughness, counts: Sequence[int]
     elif not _has_mpi():
         counts = []
     watch = LoadWatch()
-    computed = SimulatedWorld(1).run(lambda comm: _compute(how, comm, say))[0]
-    found = []
+    computed = SimulatedWorld(1).run(lambda comm: measure_computation(how, comm, say))[0]
+    measurements = []
     with tempfile.TemporaryDirectory(prefix="anabranch-") as folder:
         for ranks in counts:
             path = Path(folder) / f"{ranks}.json"
@@ -147,8 +137,8 @@ def _alone(options: CalibrateArguments, how: Thoroughness, counts: Sequence[int]
             code = run_mpirun(ranks, ["calibrate", "--findings", str(path), *quick], at_once=NOTHING_KEPT)
             if code:
                 return code
-            found.append(Measurements.read(path))
-    _conclude(options, computed, found, say, watch.share())
+            measurements.append(Measurements.read(path))
+    _conclude(options, computed, measurements, say, watch.share())
     return 0
 
 
@@ -157,27 +147,14 @@ def _as_rank(options: CalibrateArguments, how: Thoroughness, comm: Communicator)
     say: Say = make_display().say if comm.rank == 0 else _silent
     computed, watch, others = None, LoadWatch(), 0.0
     if options.findings is None:
-        computed = while_others_rest(comm, [0], lambda: _compute(how, comm, say))
+        computed = while_others_rest(comm, [0], lambda: measure_computation(how, comm, say))
         others = watch.share()  # before the other ranks compute, which are no children of this one
-    precision: Precision = "bf16-mixed" if share_text(comm, measured_rates().choice) == "bf16-mixed" else "float32"
-    make_ready(precision, make_display() if comm.rank == 0 else Silence())
-    found = talking(how, precision, comm, say)
-    if found and options.findings is not None:
-        found.write(Path(options.findings))
-    if found and computed:
-        _conclude(options, computed, [found], say, others)
+    measurements = measure_communication(how, comm, say)
+    if measurements and options.findings is not None:
+        measurements.write(Path(options.findings))
+    if measurements and computed:
+        _conclude(options, computed, [measurements], say, others)
     return 0
-
-
-def _compute(how: Thoroughness, comm: Communicator, say: Say) -> Computing:
-    """What this process finds out by itself."""
-    precisions: list[Precision] = ["float32"]
-    if measured_rates().choice == "bf16-mixed":
-        precisions.append("bf16-mixed")
-    for precision in precisions:
-        make_ready(precision, make_display(), augmented=True)
-    rows = computing(how, precisions, comm, say)
-    return Computing(fit(rows), add_bandwidth(), cores(), augmentation_speed(how.grid.rounds, how.grid.seconds))
 
 
 def _has_mpi() -> bool:
@@ -189,15 +166,9 @@ def _has_mpi() -> bool:
 
 
 def _conclude(
-    options: CalibrateArguments, computed: Computing, found: Sequence[Measurements], say: Say, others: float
+    options: CalibrateArguments, computed: Computing, measurements: Sequence[Measurements], say: Say, others: float
 ) -> None:
-    """Write the file, and say what is in it; `others` had that part of the cores' time."""
-    path, like = Path(options.out), load_cluster(LIKE)
-    text = about(computed.fit, found, like, date.today())
-    if disturbed := disturbance(others):
-        text += f"{disturbed[0].upper()}{disturbed[1:]}.\n"
-    write_text(path, to_toml(cluster(options.name or path.stem, text, computed, found, like)))
-    for line in [*sentences(computed, found, like, path), *filter(None, [disturbed])]:
+    for line in write_cluster_file(Path(options.out), options.name, computed, measurements, others):
         say(line)
 
 

@@ -1,40 +1,37 @@
 """`anabranch evaluate`: the error of a trained model, class by class; or how well the RBMs of a stack fit the data."""
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from textwrap import wrap
 from typing import Annotated, Any, Literal
 
-import torch
 import tyro
-from torch import nn
 
-from anabranch.api.density import generative_model
+from anabranch.api.evaluation import (
+    count_outputs,
+    estimate_likelihood,
+    fit_to_network,
+    iterate_batches,
+    write_predictions,
+)
 from anabranch.api.loading import Trained, read_trained
-from anabranch.api.predictor import predictions
 from anabranch.api.preprocessing import class_names
 from anabranch.api.selection import Part, Selection, other_part, own_part
 from anabranch.cli.finished import alone, check_spared, use_threads
-from anabranch.data import Examples, Scale, check_unit_interval
+from anabranch.data import Scale, check_unit_interval
 from anabranch.data.pictures import check_taken
 from anabranch.errors import UsageError
 from anabranch.models import DBN
-from anabranch.objectives.base import weight_dtype
 from anabranch.objectives.evaluation.classification import Judgement, judge
-from anabranch.objectives.evaluation.likelihood import likelihood
-from anabranch.objectives.evaluation.measures import CHUNK, LayerFit, count_batches, evaluation_batches, layer_fits
+from anabranch.objectives.evaluation.measures import LayerFit, layer_fits
 from anabranch.objectives.evaluation.partition import RUNS, STEPS
 from anabranch.objectives.evaluation.regression import regress
 from anabranch.seeding import generator
-from anabranch.training.config.schema import Config
 from anabranch.training.gallery import locate
-from anabranch.training.model_checks import output_of, shape_taken, trial_rows
 from anabranch.training.pretrain import layer_name
-from anabranch.training.progress import make_display, with_progress
-from anabranch.types import Batch
-from anabranch.utils.cores import cores, useful_threads
-from anabranch.utils.files import make_folder, write_json, write_text
+from anabranch.training.progress import make_display
+from anabranch.utils.files import make_folder, write_json
 from anabranch.utils.formatting import COLUMNS, amount, counted, likelihood_lines, regression_text, visible, wrapped
 
 _LONGEST, _LONGEST_HEAD = 20, 7  # letters of a class's name, before its row and above its column
@@ -203,18 +200,25 @@ def main(arguments: Sequence[str]) -> int:
     say = make_display().say
     say(f"{trained.config.model.model} of {options.run}")
     say(f"{selection.name}: {counted(len(selection.examples), 'example')}")
-    if trained.network is not None and not trained.config.model.description.layered:
-        shape = shape_taken(trained.network, selection.examples, selection.shape, _dtype(trained))
-        selection = replace(selection, examples=replace(selection.examples, shape=shape))
+    selection = fit_to_network(trained, selection)
     if options.predictions is not None:
-        _predict(trained, selection, Path(options.predictions), say)
+        write_predictions(trained, selection, Path(options.predictions), say)
         if not selection.classes:
             return 0
     lines, figures = _measured(trained, selection, options, say)
     generative = trained.config.training.pretraining == "contrastive"
     if options.likelihood == "yes" or (options.likelihood == "auto" and trained.network is None and generative):
-        figures["likelihood"] = found = _likelihood(trained, selection, options)
-        lines += [*wrapped(found["says"], COLUMNS), *likelihood_lines(found)]
+        name = options.part or ("their" if options.data else trained.config.measured_on)
+        with_training = options.data is None and options.part is None
+        figures["likelihood"] = estimate = estimate_likelihood(
+            trained,
+            selection.examples,
+            name,
+            with_training=with_training,
+            runs=options.ais_runs,
+            steps=options.ais_steps,
+        )
+        lines += [*wrapped(estimate["says"], COLUMNS), *likelihood_lines(estimate)]
     if options.json is not None:
         path = Path(options.json)
         make_folder(path.parent)
@@ -244,7 +248,7 @@ def _measured(
     trained: Trained, selection: Selection, options: Arguments, say: Callable[[str], None]
 ) -> tuple[list[str], dict[str, Any]]:
     """Of the classifier, if there is one and there are labels, else of the RBMs: lines for people, and data."""
-    config, batches = trained.config, _batches(trained, selection, say)
+    config, batches = trained.config, iterate_batches(trained, selection, say)
     noted = trained.folder.noted_data()
     known = noted.preparation if noted else None
 
@@ -257,7 +261,7 @@ def _measured(
         del figures["pairs"]
         return [*worst(figures["mistakes"]), regression_text(figures["regression"])], figures
     if trained.network is not None and selection.classes:
-        _check_classes(trained.network, selection, config)
+        count_outputs(trained.network, selection, config)
         found = judge(trained.network, batches, config.model.outputs)
         names = class_names(noted, selection.class_names, len(found.counts))
         figures, (error, *table) = judgement_data(found, names), judgement_lines(found, names)
@@ -272,46 +276,6 @@ def _measured(
     chance = generator(_STREAM) if config.training.pretraining == "contrastive" else None
     fits, through = layer_fits(trained.dbn, batches, chance)
     return fit_lines(trained.dbn, fits, through), fit_data(trained.dbn, fits, through)
-
-
-def _likelihood(trained: Trained, selection: Selection, options: Arguments) -> dict[str, Any]:
-    """Of the selected examples; beside that of the training part, unless others were asked for."""
-    dbn, config = generative_model(trained.dbn, trained.config), trained.config
-    parts: dict[str, Examples] = {options.part or ("their" if options.data else config.measured_on): selection.examples}
-    if options.data is None and options.part is None:
-        parts = {"training": own_part(config, "train", noted=trained.folder.noted_data()).examples} | parts
-    torch.set_num_threads(useful_threads(dbn.layers[-1].weight.numel(), options.ais_runs, cores()))
-    return likelihood(dbn, parts, runs=options.ais_runs, steps=options.ais_steps)
-
-
-def _predict(trained: Trained, selection: Selection, path: Path, say: Callable[[str], None]) -> None:
-    """Write what each example is taken for.
-
-    Raises:
-        UsageError: the run has no classifier, or one that cannot take these examples.
-        StorageError: the file cannot be written.
-    """
-    if trained.network is None:
-        raise UsageError(f"{trained.folder.path} has no classifier, only RBMs: leave --predictions out.")
-    if trained.config.model.outputs == "linear":
-        raise UsageError("--predictions is for classes: a regression's are written by  anabranch predict RUN DATA")
-    outputs = _check_classes(trained.network, selection, trained.config)
-    names = class_names(trained.folder.noted_data(), selection.class_names, outputs)
-    batches = _batches(trained, selection, say)
-    text = predictions(trained.network, batches, names, trained.config.model.outputs, selection.examples.origin)
-    make_folder(path.parent)
-    write_text(path, text)
-    say(f"what each is taken for is in {path}")
-
-
-def _batches(trained: Trained, selection: Selection, say: Callable[[str], None]) -> Iterator[Batch]:
-    examples = selection.examples
-    what = f"chunks of {examples.max_batch or CHUNK:,} examples"
-    return with_progress(evaluation_batches(examples, _dtype(trained)), count_batches(examples), what, say)
-
-
-def _dtype(trained: Trained) -> torch.dtype:
-    return weight_dtype(trained.config.training.precision)
 
 
 def _selected(options: Arguments, trained: Trained) -> Selection:
@@ -336,21 +300,3 @@ def _selected(options: Arguments, trained: Trained) -> Selection:
                 f"{name} {value} is for other data (--data): the run's own are divided and scaled as they were."
             )
     return own_part(trained.config, options.part, width=trained.inputs, noted=trained.folder.noted_data())
-
-
-def _check_classes(network: nn.Module, selection: Selection, config: Config) -> int:
-    """The number of classes that `network` tells apart, if it can take these examples."""
-    first = selection.examples.take(trial_rows(selection.examples), weight_dtype(config.training.precision))
-    try:
-        outputs = int(output_of(network, first, selection.examples.max_batch).shape[1])
-    except Exception as error:  # a user's own module may raise anything
-        reason = (str(error).strip().splitlines() or [type(error).__name__])[0]
-        raise UsageError(
-            f"the model cannot take {selection.name} ({reason}): give data like those of the run."
-        ) from error
-    if selection.classes > outputs:
-        raise UsageError(
-            f"{selection.name}: there are {selection.classes} classes, but the model knows {outputs}: "
-            f"give it data like those that it has learnt from ({config.data.data})."
-        )
-    return outputs

@@ -1,4 +1,4 @@
-"""`anabranch.compare`: the command as a function. It is here since a comparison's runs are commands."""
+"""`anabranch.compare`: converts keyword arguments to the options of a comparison, and its messages back to keywords."""
 
 import dataclasses
 import itertools
@@ -17,18 +17,19 @@ import numpy as np
 from rich.console import Console
 from typeguard import TypeCheckError, check_type
 
-from anabranch.cli.compare import STRATEGIES, TERMS, WORKERS, CompareArguments, studied, timed, usual_options
+from anabranch.cli.compare_options import STRATEGIES, WORKERS, CompareArguments, default_config
+from anabranch.cli.compare_runner import TERMS, run_comparison, time_comparison
 from anabranch.cli.options import parse
 from anabranch.cli.pages import write_page
 from anabranch.errors import AnabranchError, Interrupted, UsageError, unknown_name
 from anabranch.experiments.comparison.given import as_options
 from anabranch.experiments.comparison.result import Comparison, of_study
-from anabranch.training.config.schema import GROUP_OF
+from anabranch.training.config.schema import GROUP_OF, Config
 from anabranch.utils.output import say
 from anabranch.utils.torch_modes import with_default_modes
 
 _HINTS = get_type_hints(CompareArguments)
-_OWN = {name: hint for name, hint in _HINTS.items() if name not in GROUP_OF.values()}
+_OWN = {name: hint for name, hint in _HINTS.items() if name not in get_type_hints(Config)}
 _TYPES = {name: hint for group in set(GROUP_OF.values()) for name, hint in get_type_hints(_HINTS[group]).items()} | _OWN
 _FLAG = r"(?<![\w/-])--(?P<name>[a-z][a-z-]*)(?: (?P<value>\d+(?:\.\d+)?|mpi|simulated|best|dbn|auto|time)\b)?"
 
@@ -58,9 +59,9 @@ def compare(
         Interrupted: by Ctrl-C; finished runs are kept.
         AnabranchError: a run failed.
     """
-    given = _checked({"strategies": strategies, "workers": workers, "out": out, **options})
+    given = _convert_options({"strategies": strategies, "workers": workers, "out": out, **options})
     spell = partial(_in_python, strategies=given.get("strategies", ""))
-    console, folder = Console(force_jupyter=False), Path(given.get("out") or _new_folder())
+    console, folder = Console(force_jupyter=False), Path(given.get("out") or _default_folder())
 
     def tell(text: str) -> None:
         say(console, spell(text))
@@ -68,9 +69,9 @@ def compare(
     try:
         if given.get("timing_only"):
             with tempfile.TemporaryDirectory() as place, as_options(data, Path(place), Path(place, TERMS)) as read:
-                return timed(_arguments(read | given), tell)
+                return time_comparison(_make_arguments(read | given), tell)
         with as_options(data, folder, folder / TERMS) as read:
-            study = studied(_arguments(read | given), folder, console, tell)
+            study = run_comparison(_make_arguments(read | given), folder, console, tell)
     except AnabranchError as error:
         resumes = isinstance(error, Interrupted) and not given.get("timing_only")
         again = f"stopped; finished runs are kept: go on by the same call with out={str(folder)!r}."
@@ -81,19 +82,19 @@ def compare(
     return of_study(study, folder)
 
 
-def _new_folder() -> Path:
+def _default_folder() -> Path:
     base = time.strftime("runs/comparison-%Y%m%d-%H%M%S")
     return next(path for n in itertools.count() if not (path := Path(f"{base}-{n}" if n else base)).exists())
 
 
-def _checked(options: Mapping[str, Any]) -> dict[str, Any]:
-    """The options that have a value, in the types that the command has."""
+def _convert_options(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Drop the options that are None, and convert the others to the types of the command line."""
     for name in options.keys() - _TYPES.keys():
         raise unknown_name("option", name, _TYPES)
-    return {name: _value(name, value) for name, value in options.items() if value is not None}
+    return {name: _convert_value(name, value) for name, value in options.items() if value is not None}
 
 
-def _value(name: str, given: Any) -> Any:
+def _convert_value(name: str, given: Any) -> Any:
     value, hint = given, _TYPES[name]
     if isinstance(value, os.PathLike):
         value = os.fspath(value)
@@ -106,35 +107,35 @@ def _value(name: str, given: Any) -> Any:
         check_type(value, hint)
         if bool in kinds or not isinstance(value, bool):  # to Python a bool is an int
             return float(value) if type(value) is int and float in kinds and int not in kinds else value
-    raise UsageError(f"{name}={reprlib.repr(given)} does not fit: give {_wanted(hint)}.")
+    raise UsageError(f"{name}={reprlib.repr(given)} does not fit: give {_describe_type(hint)}.")
 
 
-def _wanted(hint: Any) -> str:
+def _describe_type(hint: Any) -> str:
     if kinds := get_args(hint):
-        return " or ".join(_wanted(kind) for kind in kinds if kind is not type(None))
+        return " or ".join(_describe_type(kind) for kind in kinds if kind is not type(None))
     return {int: "a whole number", float: "a number", bool: "True or False", str: "text, as to the command"}.get(
         hint, repr(hint)
     )
 
 
-def _arguments(given: Mapping[str, Any]) -> CompareArguments:
+def _make_arguments(given: Mapping[str, Any]) -> CompareArguments:
     sources = [
         f"--{name}={given[name]}" for name in ("preset", "config", "model", "target") if name in given
     ]  # of defaults
-    start = parse(sources, "anabranch compare", "", CompareArguments, usual_options())
+    start = parse(sources, "anabranch compare", "", CompareArguments, default_config())
     changed = start.changed(**{name: value for name, value in given.items() if name not in _OWN})
     return dataclasses.replace(changed, **{name: value for name, value in given.items() if name in _OWN})
 
 
 def _in_python(sentence: str, strategies: str) -> str:
-    """`sentence` with keywords for flags; but a strategy's own options and a run's command are words here, too."""
+    """Replace flags by keyword names, except in a strategy's own options and in a quoted command."""
     kept = [re.escape(" ".join(one.split())) for one in strategies.split(",") if "--" in one]
     pattern = "|".join([*kept, "its command was .*", _FLAG])
     return re.sub(pattern, _keyword, sentence).replace("anabranch compare", "anabranch.compare")
 
 
-def _keyword(found: re.Match[str]) -> str:
-    name, value = (found["name"] or "").replace("-", "_"), found["value"]
+def _keyword(match: re.Match[str]) -> str:
+    name, value = (match["name"] or "").replace("-", "_"), match["value"]
     if name not in _TYPES:
-        return found[0]
+        return match[0]
     return name if value is None else f"{name}={value if value[0].isdigit() else repr(value)}"

@@ -2,7 +2,7 @@
 
 import dataclasses
 import shlex
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from functools import partial
 from itertools import compress
 from pathlib import Path
@@ -15,18 +15,16 @@ from rich.table import Table
 from anabranch.cli.pages import text_table, write_page
 from anabranch.errors import AnabranchError, Interrupted, UsageError, unknown_name
 from anabranch.experiments.catalogue import PAPERS
-from anabranch.experiments.cell import Cell, Outcome, finished
-from anabranch.experiments.findings import TEXTS, Comparison, Findings, Known, answer
-from anabranch.experiments.paper import AS_EVER, Paper, Scope, World, why_unmeasured, with_dtype
-from anabranch.experiments.results import has_whole_results, left_out, write_results
-from anabranch.experiments.runner import Course, Runner
+from anabranch.experiments.findings import TEXTS, Comparison, Findings, answer
+from anabranch.experiments.paper import Paper, Scope, World, why_unmeasured, with_dtype
+from anabranch.experiments.reproduction import Reproduction
+from anabranch.experiments.results import has_whole_results, left_out
 from anabranch.training.config.schema import Arithmetic
 from anabranch.training.run_directory import RunDirectory
 from anabranch.utils.cores import cores
 from anabranch.utils.files import make_folder
 from anabranch.utils.launch_info import started_ranks
 from anabranch.utils.output import say
-from anabranch.utils.signals import StopFlag
 
 DESCRIPTION = """\
 Run a paper's experiment and put its tables and figures beside the paper's own.
@@ -97,24 +95,17 @@ def main(arguments: Sequence[str]) -> int:
     scope = Scope(options.quick, options.repeats, measured=not unmeasured)
     _announce(paper, scope, unmeasured, console)
     scope = with_dtype(scope, options.dtype or scope.dtype, paper, folder / "cells", lambda text: say(console, text))
-    cells = paper.cells(scope)
+    reproduction = Reproduction(paper, scope, folder, unmeasured)
     try:
-        outcomes = _run(cells, options, folder, console)
-    except AnabranchError:
-        known = Known({cell.name: done for cell in cells if (done := finished(cell, folder / "cells"))})
-        found = _findings(paper, known, scope, unmeasured)
-        for table in found.tables:
-            console.print(_for_terminal(table))
-        if found.tables and not has_whole_results(folder):
-            write_results(folder, paper, scope, cells, known, found)
-            say(console, f"of {len(cells)} runs {len(known)} are finished; what lacks no run is in {folder}:")
-            _name_files(found, folder, console)
-        else:
-            say(console, f"{len(known)} of {len(cells)} runs finished")
+        outcomes = reproduction.run(options.jobs or cores(), console)
+    except AnabranchError as error:
+        _show_partial(reproduction, console)
+        if isinstance(error, Interrupted):
+            raise Interrupted(error.exit_code - 128, _format_resume_hint(options, folder)) from error
         raise
-    found = _findings(paper, outcomes, scope, unmeasured)
-    write_results(folder, paper, scope, cells, outcomes, found)
-    _show(found, folder, console)
+    findings = reproduction.make_findings(outcomes)
+    reproduction.write(outcomes, findings)
+    _show(findings, folder, console)
     return 0
 
 
@@ -160,20 +151,18 @@ def _check_repeats(options: Arguments, paper: Paper) -> None:
         raise UsageError(f"--repeats of {options.paper} are {many}, not {options.repeats}.")
 
 
-def _run(cells: Sequence[Cell], options: Arguments, folder: Path, console: Console) -> dict[str, Outcome]:
-    jobs = options.jobs or cores()
-    try:
-        with StopFlag().listening(announce=False) as flag:
-            return Runner(folder / "cells", jobs, Course(console, sample=jobs), flag, AS_EVER).run(cells)
-    except Interrupted as error:
-        raise Interrupted(error.exit_code - 128, _go_on(options, folder)) from error
-
-
-def _findings(paper: Paper, outcomes: Mapping[str, Outcome], scope: Scope, unmeasured: str) -> Findings:
-    found = paper.findings(outcomes, scope)
-    if not unmeasured:
-        return found
-    return dataclasses.replace(found, notes=(*found.notes, f"Nothing was measured on MPI ({unmeasured})."))
+def _show_partial(reproduction: Reproduction, console: Console) -> None:
+    """Print the tables that the finished runs suffice for, and write them unless complete results exist."""
+    outcomes, total, folder = reproduction.read_finished(), len(reproduction.cells), reproduction.folder
+    findings = reproduction.make_findings(outcomes)
+    for table in findings.tables:
+        console.print(_for_terminal(table))
+    if findings.tables and not has_whole_results(folder):
+        reproduction.write(outcomes, findings)
+        say(console, f"of {total} runs {len(outcomes)} are finished; what lacks no run is in {folder}:")
+        _name_files(findings, folder, console)
+    else:
+        say(console, f"{len(outcomes)} of {total} runs finished")
 
 
 def _announce(paper: Paper, scope: Scope, unmeasured: str, console: Console) -> None:
@@ -184,7 +173,7 @@ def _announce(paper: Paper, scope: Scope, unmeasured: str, console: Console) -> 
         say(console, f"nothing is measured on MPI ({unmeasured})")
 
 
-def _go_on(options: Arguments, folder: Path) -> str:
+def _format_resume_hint(options: Arguments, folder: Path) -> str:
     words = ["anabranch", "reproduce", options.paper, *["--quick"] * options.quick]
     words += ["--repeats", str(options.repeats)] if options.repeats else []
     words += ["--world", options.world] if options.world != "auto" else []
@@ -192,19 +181,19 @@ def _go_on(options: Arguments, folder: Path) -> str:
     return f"stopped; finished runs are kept: go on with  {shlex.join([*words, '--out', str(folder)])}"
 
 
-def _show(found: Findings, folder: Path, console: Console) -> None:
-    for table in found.tables:
+def _show(findings: Findings, folder: Path, console: Console) -> None:
+    for table in findings.tables:
         console.print(_for_terminal(table))
-    for note in found.notes:
+    for note in findings.notes:
         say(console, note)
     say(console, f"results in {folder}:")
-    _name_files(found, folder, console)
-    for line in answer(found):
+    _name_files(findings, folder, console)
+    for line in answer(findings):
         say(console, line)
 
 
-def _name_files(found: Findings, folder: Path, console: Console) -> None:
-    pictures = ", ".join(f"{picture.name}.png" for picture in found.pictures)
+def _name_files(findings: Findings, folder: Path, console: Console) -> None:
+    pictures = ", ".join(f"{picture.name}.png" for picture in findings.pictures)
     say(console, f"  results.md, results.json, {pictures}".rstrip(", "))
     write_page(folder, partial(say, console))
 
@@ -212,9 +201,9 @@ def _name_files(found: Findings, folder: Path, console: Console) -> None:
 def _for_terminal(table: Comparison) -> Table:
     """Without the columns that say nothing here: 80 characters have no room for them."""
     heads, rows = table.cells()
-    told = [
+    informative = [
         any(cells) and not (head == "runs" and set(cells) <= {"", "1"})
         for head, *cells in zip(heads, *rows, strict=True)
     ]
-    title, shown = f"{table.name}. {table.title}", [compress(row, told) for row in rows]
-    return text_table(compress(heads, told), shown, TEXTS, title=title)
+    title, shown = f"{table.name}. {table.title}", [compress(row, informative) for row in rows]
+    return text_table(compress(heads, informative), shown, TEXTS, title=title)

@@ -1,54 +1,44 @@
 """`anabranch simulate`: one training on several numbers of simulated workers, in the virtual time of a cluster."""
 
 import argparse
-import json
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
 
-import tomli_w
+from rich.box import SIMPLE_HEAD
 from rich.console import Console
+from rich.table import Table
+from rich.text import Text
 
 from anabranch.cli.options import SimulateArguments, as_config, check_unread, parse
 from anabranch.cli.pages import write_page
 from anabranch.cli.sharing import is_open, simulated
-from anabranch.cli.study import SweepResult, learn, time_alone
-from anabranch.comm.ledger import Ledger
-from anabranch.data import Dataset
-from anabranch.errors import CheckpointError, Interrupted, UsageError, flag
+from anabranch.cli.sweep_runner import Sweep
+from anabranch.errors import Interrupted, UsageError
 from anabranch.experiments.report.wanted import wanted
 from anabranch.experiments.runner import Pace
-from anabranch.simulation.cluster import Cluster, load_cluster, to_toml
-from anabranch.simulation.cluster.toml import is_kept
-from anabranch.simulation.pictures import draw_sweep, draw_timeline
-from anabranch.simulation.stage import Stage, make_stage, undisturbing, unpriced
+from anabranch.simulation.cluster import Cluster, load_cluster
+from anabranch.simulation.pictures import draw_sweep
+from anabranch.simulation.stage import Stage, undisturbing, unpriced
 from anabranch.simulation.sweep import (
     Row,
     answer,
-    learning_table,
+    captions,
+    held_out,
     parse_counts,
     place,
     relative,
-    timing_table,
     traced_count,
     unused_network,
 )
-from anabranch.simulation.timing import check_timing_only
-from anabranch.simulation.trace import write_trace
 from anabranch.training.config.checks import check_before_launch
-from anabranch.training.config.schema import TERMS, Config
-from anabranch.training.config.tables import tables
-from anabranch.training.data import load_data
+from anabranch.training.config.schema import Config
+from anabranch.training.listing import format_result
 from anabranch.training.progress import make_display
-from anabranch.training.resolve import resolve
-from anabranch.training.resume import load_run_config
 from anabranch.training.run import ResolvedRun
 from anabranch.training.run_directory import RunDirectory, default_run_path
-from anabranch.utils.cores import cores
-from anabranch.utils.environment import environment
-from anabranch.utils.files import make_folder, write_json, write_text
-from anabranch.utils.formatting import counted
+from anabranch.utils.formatting import counted, digits, seconds_text, visible
 from anabranch.utils.launch_info import started_ranks
 from anabranch.utils.output import say
 
@@ -67,11 +57,7 @@ Started again with the same --out, it leaves out the finished runs and resumes t
 
 
 def main(arguments: Sequence[str]) -> int:
-    """Run the command; return the exit code.
-
-    Raises:
-        AnabranchError: every foreseen failure.
-    """
+    """Run the command and return its exit code."""
     if started_ranks():
         raise UsageError("anabranch simulate is one process: start it without mpirun or srun.")
     counts, rest = take_counts(arguments)
@@ -84,45 +70,29 @@ def main(arguments: Sequence[str]) -> int:
     RunDirectory(folder).check_no_run()
     results = ("--cluster", options.cluster, "cluster.toml"), ("--config", options.config, "options.toml")
     check_unread(folder, "simulation.json", *results)
-    config = _as_begun(checked, folder)
     traced = traced_count(counts, options.trace)
-    notes = (RunDirectory(path.parent).noted_data() for path in sorted(folder.glob("workers-*/data.json")))
-    dataset = load_data(config, make_display(), next(notes, None))
-    if options.target_error is not None and not dataset.classes:
-        raise UsageError(f"--target-error wants labels, but {dataset.name} has none: leave it out.")
-    stages = _stages(config, counts, dataset, cluster, options)
-    make_folder(folder)
-    _keep(folder, options, config, cluster)
-    if options.timing_only:
-        _forget_time_line(folder)
-    _keep_for_the_report(folder, config)
+    sweep = Sweep(folder, cluster, options.tasks_per_node, options.target_error, options.timing_only)
+    stages = sweep.prepare(checked, counts)
     _announce(*max(stages, key=lambda each: each[0].workers), options)
-    _conclude(_sweep(stages, options, folder, traced), options, cluster, folder)
+    _conclude(_run_with_progress(sweep, stages, traced), options, cluster, folder)
     return 0
 
 
-def _sweep(
-    stages: Sequence[tuple[ResolvedRun, Stage]], options: SimulateArguments, folder: Path, traced: int
-) -> list[Row]:
-    """One run after another; where they are stopped, the finished ones are shown."""
+def _run_with_progress(sweep: Sweep, stages: Sequence[tuple[ResolvedRun, Stage]], traced: int) -> list[Row]:
+    """Run the sweep and print the time that is left. If it is interrupted, print the finished runs."""
     rows: list[Row] = []
-    console = Console()
-    begun = {run.workers for run, _ in stages if (folder / f"workers-{run.workers}").exists()}
-    done = {workers for workers in begun if (folder / f"workers-{workers}/simulation.json").exists()}
-    pace = Pace(len(stages) - len(done), make_display().say)
+    started = {run.workers for run, _ in stages if sweep.get_run_directory(run.workers).path.exists()}
+    finished = {workers for workers in started if sweep.get_run_directory(workers).simulation.exists()}
+    pace = Pace(len(stages) - len(finished), make_display().say)
     try:
-        for run, stage in stages:
-            outcome = _run(run, stage, options, folder, traced=run.workers == traced)
-            rows.append(outcome.row)
-            write_json(folder / "sweep.json", relative(rows))
-            if run.workers not in done:
-                pace.ended(whole=run.workers not in begun)
-            if outcome.ledger:
-                _draw_time_line(outcome.ledger, stage, folder)
+        for row, (run, _) in zip(sweep.run(stages, traced), stages, strict=True):
+            rows.append(row)
+            if run.workers not in finished:
+                pace.ended(whole=run.workers not in started)
     except (Interrupted, KeyboardInterrupt):
         if rows:
             title = f"So far: {len(rows)} of {counted(len(stages), 'run')}"
-            console.print(timing_table(relative(rows), title, options.target_error))
+            Console().print(timing_table(relative(rows), title, sweep.target_error))
         raise
     return relative(rows)
 
@@ -140,29 +110,8 @@ def _checked(options: SimulateArguments) -> Config:
     return config
 
 
-def _stages(
-    config: Config, counts: Sequence[int], dataset: Dataset, cluster: Cluster, options: SimulateArguments
-) -> list[tuple[ResolvedRun, Stage]]:
-    """Everything resolved and checked: the last count must not be refused hours after the first."""
-    stages = []
-    for workers in counts:
-        run = resolve(config.changed(workers=workers, world="simulated", out=""), dataset, cores(), make_display())
-        config = config.changed(dtype=run.numerics.precision)  # decided once: the runs must not differ in it
-        stage = make_stage(run, cluster, options.tasks_per_node)
-        if options.timing_only:
-            check_timing_only(run)
-        stages.append((run, stage))
-    return stages
-
-
-def _run(run: ResolvedRun, stage: Stage, options: SimulateArguments, folder: Path, *, traced: bool) -> SweepResult:
-    if options.timing_only:
-        return time_alone(run, stage, traced=traced)
-    return learn(run, stage, folder / f"workers-{run.workers}", traced=traced, target=options.target_error)
-
-
 def _announce(run: ResolvedRun, stage: Stage, options: SimulateArguments) -> None:
-    """Say before the runs what has no part in them, not even with the most workers: network, pictures, disturbances."""
+    """Point out what even the largest run leaves unused or unpriced: the network, augmentation, disturbances."""
     alone = run.workers == 1 or stage.cluster.nodes.count == 1 or bool(run.one_node)
     if options.tasks_per_node is None and stage.placement.nodes_used == 1 and not alone:
         for line in unused_network(run.workers, stage.cluster.name):
@@ -173,73 +122,6 @@ def _announce(run: ResolvedRun, stage: Stage, options: SimulateArguments) -> Non
         make_display().say(idle)
 
 
-def _keep(folder: Path, options: SimulateArguments, config: Config, cluster: Cluster) -> None:
-    """Note what the virtual time depends on; a sweep that goes on must have the same.
-
-    Raises:
-        UsageError: it has another cluster, or other options, or is of another kind.
-        CheckpointError: what was noted is damaged.
-    """
-    learning = any(folder.glob("workers-*/config.toml"))
-    if learning and options.timing_only:
-        raise UsageError(f"{folder} holds runs with the mathematics: give --timing-only another --out.")
-    asked = {"tasks_per_node": options.tasks_per_node, "target_error": options.target_error}
-    augmented, ranks = config.data.augment is not None, _ranks(config)
-    description, terms = folder / "cluster.toml", folder / "simulation.json"
-    checks = (description, partial(is_kept, cluster, augmented=augmented)), (terms, partial(_is_kept, asked))
-    for path, same in checks:
-        if learning and not (path.exists() and same(path)):
-            raise UsageError(
-                f"the sweep in {folder} has another cluster, --tasks-per-node or --target-error (see {path}): "
-                "give the same, or another --out."
-            )
-    for name, value in ranks.items():
-        if learning and not _is_kept({name: value}, terms):
-            raise UsageError(
-                f"the runs in {folder} had another {flag(name)}, by which they took another time: give the same, or "
-                "another --out."
-            )
-    write_text(description, to_toml(cluster))
-    write_text(terms, json.dumps(asked | ranks))
-
-
-def _ranks(config: Config) -> dict[str, Any]:
-    """Options that change the time of a run, but not what it learns; None for the usual value, which old files lack."""
-    names, usual = [name for name, terms in TERMS.items() if terms.timing], Config()
-    return {name: None if config[name] == usual[name] else config[name] for name in names}
-
-
-def _is_kept(asked: dict[str, Any], path: Path) -> bool:
-    """Whether the options of a sweep that an earlier start has kept at `path` are those; newer ones were not given."""
-    try:
-        kept = dict(json.loads(path.read_text(encoding="utf-8")))
-    except (OSError, ValueError, TypeError) as error:
-        raise CheckpointError(
-            f"{path} cannot be read: begin anew in another folder, or delete {path.parent}."
-        ) from error
-    return all(kept.get(name) == value for name, value in asked.items())
-
-
-def _keep_for_the_report(folder: Path, config: Config) -> None:
-    """What a sweep without the mathematics would else not tell: it has no runs with their own files."""
-    write_text(folder / "options.toml", tomli_w.dumps(tables(config)))
-    if not (folder / "environment.json").exists():
-        write_json(folder / "environment.json", environment())
-
-
-def _draw_time_line(ledger: Ledger, stage: Stage, folder: Path) -> None:
-    placement, cluster = stage.placement, stage.cluster.name
-    title = f"{counted(stage.workers, 'worker')} on {counted(placement.nodes_used, 'node')} of {cluster}"
-    write_trace(folder / "trace.json", ledger.spans, stage.ranks, placement.node, cluster, ledger.cut)
-    draw_timeline(ledger.spans, stage.ranks, title, folder / "timeline", ledger.cut)
-
-
-def _forget_time_line(folder: Path) -> None:
-    """That of an earlier sweep, which may have had other options: a sweep of time alone begins anew."""
-    for name in ("trace.json", "timeline.png", "timeline.svg"):
-        (folder / name).unlink(missing_ok=True)
-
-
 def _conclude(rows: Sequence[Row], options: SimulateArguments, cluster: Cluster, folder: Path) -> None:
     strategy = options.parallel.strategy
     title = f"{strategy} on {place(rows, cluster.name)}"
@@ -247,10 +129,10 @@ def _conclude(rows: Sequence[Row], options: SimulateArguments, cluster: Cluster,
         draw_sweep(rows, title, folder / "sweep")
     console = Console()
     console.print(timing_table(rows, title, options.target_error))
-    learnt = [row for row in rows if "weights_sha256" in row]
-    if learnt:
-        console.print(learning_table(learnt))
-    for row in learnt:
+    trained = [row for row in rows if "weights_sha256" in row]
+    if trained:
+        console.print(learning_table(trained))
+    for row in trained:
         if remark := row.get("remark"):
             say(console, f"{counted(row['workers'], 'worker')}: {remark}")
     say(console, f"results in {folder}:")
@@ -264,24 +146,8 @@ def _conclude(rows: Sequence[Row], options: SimulateArguments, cluster: Cluster,
         say(console, line)
 
 
-def _as_begun(config: Config, folder: Path) -> Config:
-    """`config` with what was decided when the sweep in `folder` began, if one did: its rules, and a dtype left open."""
-    runs = [RunDirectory(path.parent) for path in sorted(folder.glob("workers-*/config.toml"))]
-    if not runs:
-        return config
-    begun = load_run_config(runs[0])
-    if begun.training.steps == "plain":  # as were those of releases that knew no others
-        config = config.changed(steps="plain")
-    config = config.changed(rules=begun.run.rules)
-    return config.changed(dtype=begun.training.dtype) if config.training.dtype == "auto" else config
-
-
 def take_counts(arguments: Sequence[str]) -> tuple[list[int], list[str]]:
-    """The numbers of workers that `arguments` ask for, and the rest of them.
-
-    Raises:
-        UsageError: what stands there is no list of counts.
-    """
+    """Split `arguments` into the requested worker counts and the remaining arguments."""
     first = argparse.ArgumentParser(add_help=False, allow_abbrev=False, exit_on_error=False)
     first.add_argument("--workers", default=COUNTS)
     try:
@@ -289,3 +155,66 @@ def take_counts(arguments: Sequence[str]) -> tuple[list[int], list[str]]:
     except argparse.ArgumentError as error:
         raise UsageError(f"--workers wants a list of worker counts, such as {COUNTS}.") from error
     return parse_counts(known.workers), rest
+
+
+def learning_table(rows: Sequence[Row]) -> Table:
+    """Return a table of the errors and losses of the runs."""
+    result = Table(title="error against workers")
+    error = f"{held_out(rows)} {'result' if any(row['test_error'] is None for row in rows) else 'error'}"
+    for name in ("workers", error, "loss of each layer", "epochs", "seconds of this machine"):
+        result.add_column(name, justify="right")
+    for r in rows:
+        layers = "  ".join(f"{value:.3f}" for value in r["layer_errors"])
+        epochs = " ".join(str(value) for value in r["epochs"])
+        result.add_row(str(r["workers"]), format_result(r), layers, epochs, f"{r['seconds']:.1f}")
+    return result
+
+
+def timing_table(rows: Sequence[Row], title: str, target: float | None = None) -> Table:
+    """The rows as `relative` makes them, for a terminal. "-" is what is not known.
+
+    Args:
+        rows: one for each number of workers.
+        title: above the table.
+        target: the test error (a fraction) that "seconds_to_target" is about; None shows no such column.
+    """
+    # Eleven columns fit into 80 only without blanks at the edges.
+    result = Table(title=Text(visible(title)), box=SIMPLE_HEAD, show_edge=False, padding=0)
+    result.caption = Text("\n".join(captions(rows, target)))
+    result.title_justify = result.caption_justify = "left"
+    columns = _columns(rows, target)
+    for header, _ in columns:
+        result.add_column(header, justify="right", no_wrap=True)
+    for row in rows:
+        result.add_row(*(cell(row) for _, cell in columns))
+    return result
+
+
+def _columns(rows: Sequence[Row], target: float | None) -> list[tuple[str, Callable[[Row], str]]]:
+    columns: list[tuple[str, Callable[[Row], str]]] = [
+        ("work-\ners", lambda row: f"{row['workers']}{'*' if row['oversubscribed'] else ''}"),
+        ("nodes", lambda row: str(row["nodes"])),
+        ("time/\nepoch", lambda row: _format_optional(row["seconds_per_epoch"], seconds_text)),
+        ("speed\n-up", lambda row: _format_optional(row["speed_up"], digits)),
+        ("effi-\nciency", lambda row: _format_optional(row["efficiency"], lambda x: f"{100 * x:.1f} %")),
+        ("MB/\nworker", lambda row: _format_optional(row["bytes_per_worker"], lambda x: digits(x / 1e6))),
+        ("com-\nputing", lambda row: _format_optional(row["computing"], _format_share)),
+        ("wait-\ning", lambda row: _format_optional(row["waiting"], _format_share)),
+        ("commun-\nicating", lambda row: _format_optional(row["communicating"], _format_share)),
+    ]
+    if any(row.get("test_error") is not None for row in rows):
+        part = "test" if held_out(rows) == "test" else "valid."
+        columns.append(
+            (f"{part}\nerror", lambda row: _format_optional(row.get("test_error"), lambda x: f"{100 * x:.2f} %"))
+        )
+    if target is not None:
+        columns.append(("time to\ntarget", lambda row: _format_optional(row.get("seconds_to_target"), seconds_text)))
+    return columns
+
+
+def _format_share(fraction: float) -> str:
+    return f"{100 * fraction:.1f} %"
+
+
+def _format_optional(value: Any, text: Callable[[Any], str]) -> str:
+    return "-" if value is None else text(value)

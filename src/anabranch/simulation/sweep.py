@@ -1,19 +1,12 @@
-"""The same training on several numbers of simulated workers: which, and a table of what they learn."""
+"""The rows of a sweep over worker counts: speed-ups, captions and conclusions. Imports neither torch nor rich."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
-from rich.box import SIMPLE_HEAD
-from rich.table import Table
-from rich.text import Text
 
 from anabranch.errors import UsageError, flag
-from anabranch.training.listing import format_result
-from anabranch.utils.formatting import counted, digits, seconds_text, visible
-
-# What the rows of a sweep are relative to, and what a reader of them has to know. Free of torch, for the report.
-
+from anabranch.utils.formatting import counted, digits, seconds_text
 
 Row = dict[str, Any]
 FINISHED = "finished"
@@ -141,64 +134,3 @@ def answer(rows: Sequence[Row], target: float | None = None) -> list[str]:
         return [*lines, f"No run reached {goal}."]
     seconds, workers = min(arrivals)
     return [*lines, f"First at {goal}: {counted(workers, 'worker')}, after {seconds_text(seconds)}."]
-
-
-def learning_table(rows: Sequence[Row]) -> Table:
-    """What the runs have learnt, for a terminal."""
-    result = Table(title="error against workers")
-    error = f"{held_out(rows)} {'result' if any(row['test_error'] is None for row in rows) else 'error'}"
-    for name in ("workers", error, "loss of each layer", "epochs", "seconds of this machine"):
-        result.add_column(name, justify="right")
-    for r in rows:
-        layers = "  ".join(f"{value:.3f}" for value in r["layer_errors"])
-        epochs = " ".join(str(value) for value in r["epochs"])
-        result.add_row(str(r["workers"]), format_result(r), layers, epochs, f"{r['seconds']:.1f}")
-    return result
-
-
-def timing_table(rows: Sequence[Row], title: str, target: float | None = None) -> Table:
-    """The rows as `relative` makes them, for a terminal. "-" is what is not known.
-
-    Args:
-        rows: one for each number of workers.
-        title: above the table.
-        target: the test error (a fraction) that "seconds_to_target" is about; None shows no such column.
-    """
-    # Eleven columns fit into 80 only without blanks at the edges.
-    result = Table(title=Text(visible(title)), box=SIMPLE_HEAD, show_edge=False, padding=0)
-    result.caption = Text("\n".join(captions(rows, target)))
-    result.title_justify = result.caption_justify = "left"
-    columns = _columns(rows, target)
-    for header, _ in columns:
-        result.add_column(header, justify="right", no_wrap=True)
-    for row in rows:
-        result.add_row(*(cell(row) for _, cell in columns))
-    return result
-
-
-def _columns(rows: Sequence[Row], target: float | None) -> list[tuple[str, Callable[[Row], str]]]:
-    columns: list[tuple[str, Callable[[Row], str]]] = [
-        ("work-\ners", lambda row: f"{row['workers']}{'*' if row['oversubscribed'] else ''}"),
-        ("nodes", lambda row: str(row["nodes"])),
-        ("time/\nepoch", lambda row: _known(row["seconds_per_epoch"], seconds_text)),
-        ("speed\n-up", lambda row: _known(row["speed_up"], digits)),
-        ("effi-\nciency", lambda row: _known(row["efficiency"], lambda x: f"{100 * x:.1f} %")),
-        ("MB/\nworker", lambda row: _known(row["bytes_per_worker"], lambda x: digits(x / 1e6))),
-        ("com-\nputing", lambda row: _known(row["computing"], _share)),
-        ("wait-\ning", lambda row: _known(row["waiting"], _share)),
-        ("commun-\nicating", lambda row: _known(row["communicating"], _share)),
-    ]
-    if any(row.get("test_error") is not None for row in rows):
-        part = "test" if held_out(rows) == "test" else "valid."
-        columns.append((f"{part}\nerror", lambda row: _known(row.get("test_error"), lambda x: f"{100 * x:.2f} %")))
-    if target is not None:
-        columns.append(("time to\ntarget", lambda row: _known(row.get("seconds_to_target"), seconds_text)))
-    return columns
-
-
-def _share(fraction: float) -> str:
-    return f"{100 * fraction:.1f} %"
-
-
-def _known(value: Any, text: Callable[[Any], str]) -> str:
-    return "-" if value is None else text(value)

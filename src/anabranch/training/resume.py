@@ -9,7 +9,7 @@ import math
 import operator
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 from anabranch.data import SOURCES
 from anabranch.errors import UsageError, flag
@@ -20,6 +20,8 @@ from anabranch.training.run_directory import RunDirectory
 from anabranch.utils.fields import Usual
 from anabranch.utils.formatting import counted
 from anabranch.utils.notices import notice
+
+C = TypeVar("C", bound=Config)
 
 _RESOLVED_AT_START = ("dtype", "products", "server")  # a run stores the value that "auto" was resolved to
 _SEARCHED_PARENTS = 4  # directories above a run in which a relative data path may start
@@ -34,16 +36,17 @@ def load_run_config(directory: RunDirectory) -> Config:
     return _relocate_data(directory.read_config(), directory.path)
 
 
-def inherit_settings(config: Config, stored: Config | Mapping[str, Any], names: Iterable[str]) -> Config:
-    """Return `config` with the stored `rules`, and the stored value of each of `names` that `config` leaves open.
+def inherit_settings(config: C, stored: Config | Mapping[str, Any], names: Iterable[str]) -> C:
+    """Return `config` with the stored value of each of `names` that the user has left open.
 
     Choosing again could give another result: a measurement can come out differently, and defaults change with releases.
     """
-    open_names = [name for name in names if _is_open(name, config[name])]
-    return config.changed(**{name: stored[name] for name in [*open_names, "rules"]})
+    return config.changed(**{name: stored[name] for name in names if _is_open(name, config[name])})
 
 
 def _is_open(name: str, value: Any) -> bool:
+    if name == "rules":  # the version of the defaults belongs to the run
+        return True
     return value is None or isinstance(value, Usual) or (name in (*_RESOLVED_AT_START, "steps") and value == "auto")
 
 

@@ -1,0 +1,159 @@
+"""Runs or resumes a sweep: the same training on several numbers of simulated workers, one after another."""
+
+import json
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import tomli_w
+
+from anabranch.cli.study import learn, time_alone
+from anabranch.comm.ledger import Ledger
+from anabranch.data import Dataset
+from anabranch.errors import UsageError, flag
+from anabranch.simulation.cluster import Cluster, to_toml
+from anabranch.simulation.cluster.toml import is_kept
+from anabranch.simulation.pictures import draw_timeline
+from anabranch.simulation.stage import Stage, make_stage
+from anabranch.simulation.sweep import (
+    Row,
+    relative,
+)
+from anabranch.simulation.timing import check_timing_only
+from anabranch.simulation.trace import write_trace
+from anabranch.training.config.schema import TERMS, Config
+from anabranch.training.config.tables import tables
+from anabranch.training.data import load_data
+from anabranch.training.progress import make_display
+from anabranch.training.resolve import resolve
+from anabranch.training.resume import find_changed_settings, inherit_settings, load_run_config
+from anabranch.training.run import ResolvedRun
+from anabranch.training.run_directory import RunDirectory, read_json
+from anabranch.utils.cores import cores
+from anabranch.utils.environment import environment
+from anabranch.utils.files import make_folder, write_json, write_text
+from anabranch.utils.formatting import counted
+
+
+@dataclass(frozen=True)
+class Sweep:
+    """A sweep's output folder and the conditions that all its runs share.
+
+    Attributes:
+        folder: holds the results, and a run directory for each number of workers.
+        cluster: the simulated cluster.
+        tasks_per_node: workers on each node; None fills the nodes.
+        target_error: the error whose time of first arrival is measured, if any.
+        timing_only: whether to predict times without training.
+    """
+
+    folder: Path
+    cluster: Cluster
+    tasks_per_node: int | None
+    target_error: float | None
+    timing_only: bool
+
+    def get_run_directory(self, workers: int) -> RunDirectory:
+        """Return the directory of the run with this number of workers."""
+        return RunDirectory(self.folder / f"workers-{workers}")
+
+    def prepare(self, config: Config, counts: Sequence[int]) -> list[tuple[ResolvedRun, Stage]]:
+        """Resolve a run for each worker count, so that none is refused hours later, and set up the folder."""
+        started = RunDirectory.find_in_sweep(self.folder)
+        if started:
+            stored = load_run_config(started[0])
+            config = inherit_settings(config, stored, ["rules", "dtype"])
+            if stored.training.steps == "plain":  # the only behavior of earlier releases
+                config = config.changed(steps="plain")
+        dataset = load_data(config, make_display(), next((note for run in started if (note := run.noted_data())), None))
+        if self.target_error is not None and not dataset.classes:
+            raise UsageError(f"--target-error wants labels, but {dataset.name} has none: leave it out.")
+        stages = self._resolve_runs(config, counts, dataset)
+        make_folder(self.folder)
+        if started:
+            self._check_same_conditions(config)
+        self._write_conditions(config)
+        if self.timing_only:  # it starts from scratch, and an earlier timeline may belong to other options
+            for name in ("trace.json", "timeline.png", "timeline.svg"):
+                (self.folder / name).unlink(missing_ok=True)
+        return stages
+
+    def run(self, stages: Sequence[tuple[ResolvedRun, Stage]], traced: int) -> Iterator[Row]:
+        """Yield the row of each run as it ends, and keep `sweep.json` up to date.
+
+        Args:
+            stages: the result of `prepare`.
+            traced: the worker count whose timeline is drawn.
+        """
+        rows: list[Row] = []
+        for run, stage in stages:
+            if self.timing_only:
+                result = time_alone(run, stage, traced=run.workers == traced)
+            else:
+                path = self.get_run_directory(run.workers).path
+                result = learn(run, stage, path, traced=run.workers == traced, target=self.target_error)
+            rows.append(result.row)
+            write_json(self.folder / "sweep.json", relative(rows))
+            yield result.row
+            if result.ledger:
+                self._write_timeline(result.ledger, stage)
+
+    def _resolve_runs(self, config: Config, counts: Sequence[int], dataset: Dataset) -> list[tuple[ResolvedRun, Stage]]:
+        stages = []
+        for workers in counts:
+            run = resolve(config.changed(workers=workers, world="simulated", out=""), dataset, cores(), make_display())
+            config = config.changed(dtype=run.numerics.precision)  # decided once: the runs must not differ in it
+            stage = make_stage(run, self.cluster, self.tasks_per_node)
+            if self.timing_only:
+                check_timing_only(run)
+            stages.append((run, stage))
+        return stages
+
+    def _check_same_conditions(self, config: Config) -> None:
+        """Refuse to resume if anything has changed that the virtual time depends on."""
+        if self.timing_only:
+            raise UsageError(f"{self.folder} holds runs with the mathematics: give --timing-only another --out.")
+
+        def other_conditions(path: Path) -> UsageError:
+            return UsageError(
+                f"the sweep in {self.folder} has another cluster, --tasks-per-node or --target-error (see {path}): "
+                "give the same, or another --out."
+            )
+
+        path = self.folder / "cluster.toml"
+        if not (path.exists() and is_kept(self.cluster, path, augmented=config.data.augment is not None)):
+            raise other_conditions(path)
+        path = self.folder / "simulation.json"
+        stored = read_json(path, f"begin anew in another folder, or delete {self.folder}.", keys=())
+        if stored is None or find_changed_settings(stored, self._own_settings):
+            raise other_conditions(path)
+        for name in find_changed_settings(stored, _get_timing_settings(config)):
+            raise UsageError(
+                f"the runs in {self.folder} had another {flag(name)}, by which they took another time: give the same, "
+                "or another --out."
+            )
+
+    @property
+    def _own_settings(self) -> dict[str, Any]:
+        return {"tasks_per_node": self.tasks_per_node, "target_error": self.target_error}
+
+    def _write_conditions(self, config: Config) -> None:
+        write_text(self.folder / "cluster.toml", to_toml(self.cluster))
+        write_text(self.folder / "simulation.json", json.dumps(self._own_settings | _get_timing_settings(config)))
+        # For the report: a timing-only sweep has no run directories to read these from.
+        write_text(self.folder / "options.toml", tomli_w.dumps(tables(config)))
+        if not (self.folder / "environment.json").exists():
+            write_json(self.folder / "environment.json", environment())
+
+    def _write_timeline(self, ledger: Ledger, stage: Stage) -> None:
+        placement, cluster = stage.placement, stage.cluster.name
+        title = f"{counted(stage.workers, 'worker')} on {counted(placement.nodes_used, 'node')} of {cluster}"
+        write_trace(self.folder / "trace.json", ledger.spans, stage.ranks, placement.node, cluster, ledger.cut)
+        draw_timeline(ledger.spans, stage.ranks, title, self.folder / "timeline", ledger.cut)
+
+
+def _get_timing_settings(config: Config) -> dict[str, Any]:
+    """Return the settings that change a run's time but not its result. Defaults are None: old sweeps lack them."""
+    names, defaults = [name for name, terms in TERMS.items() if terms.timing], Config()
+    return {name: None if config[name] == defaults[name] else config[name] for name in names}

@@ -1,0 +1,58 @@
+"""One reproduction of a paper: running its cells, and writing complete or partial results."""
+
+import dataclasses
+from collections.abc import Mapping, Sequence
+from functools import cached_property
+from pathlib import Path
+
+from rich.console import Console
+
+from anabranch.experiments.cell import Cell, Outcome, finished
+from anabranch.experiments.findings import Findings, Known
+from anabranch.experiments.paper import AS_EVER, Paper, Scope
+from anabranch.experiments.results import write_results
+from anabranch.experiments.runner import Course, Runner
+from anabranch.utils.signals import StopFlag
+
+
+@dataclasses.dataclass(frozen=True)
+class Reproduction:
+    """The experiment of a paper in an output folder.
+
+    Attributes:
+        paper: the paper.
+        scope: how much of its experiment is run.
+        folder: holds the results, and the runs in `cells`.
+        unmeasured: why nothing is measured on MPI; empty if MPI is used.
+    """
+
+    paper: Paper
+    scope: Scope
+    folder: Path
+    unmeasured: str
+
+    @cached_property
+    def cells(self) -> Sequence[Cell]:
+        """The commands that make up the experiment."""
+        return self.paper.cells(self.scope)
+
+    def run(self, jobs: int, console: Console) -> dict[str, Outcome]:
+        """Run the unfinished cells, `jobs` at a time, and return the outcomes of all cells."""
+        with StopFlag().listening(announce=False) as flag:
+            return Runner(self.folder / "cells", jobs, Course(console, sample=jobs), flag, AS_EVER).run(self.cells)
+
+    def read_finished(self) -> Known:
+        """Return the outcomes of the cells that have finished so far."""
+        return Known({cell.name: outcome for cell in self.cells if (outcome := finished(cell, self.folder / "cells"))})
+
+    def make_findings(self, outcomes: Mapping[str, Outcome]) -> Findings:
+        """Return the tables, charts and notes that `outcomes` are sufficient for."""
+        findings = self.paper.findings(outcomes, self.scope)
+        if not self.unmeasured:
+            return findings
+        note = f"Nothing was measured on MPI ({self.unmeasured})."
+        return dataclasses.replace(findings, notes=(*findings.notes, note))
+
+    def write(self, outcomes: Mapping[str, Outcome], findings: Findings) -> None:
+        """Write the result files."""
+        write_results(self.folder, self.paper, self.scope, self.cells, outcomes, findings)
