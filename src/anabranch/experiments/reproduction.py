@@ -41,7 +41,7 @@ class Reproduction:
         with StopFlag().listening(announce=False) as flag:
             return Runner(self.folder / "cells", jobs, Course(console, sample=jobs), flag, AS_EVER).run(self.cells)
 
-    def read_finished(self) -> Known:
+    def read_finished(self) -> Known[Outcome]:
         """Return the outcomes of the cells that have finished so far."""
         return Known({cell.name: outcome for cell in self.cells if (outcome := finished(cell, self.folder / "cells"))})
 

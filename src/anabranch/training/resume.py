@@ -62,8 +62,9 @@ def find_changed_settings(
         requested: the settings of this start.
         equivalences: for some names, a test of (stored value, requested value) to use in place of equality.
     """
-    tests = equivalences or {}
-    return [name for name, value in requested.items() if not tests.get(name, operator.eq)(stored.get(name), value)]
+    is_same: dict[str, Callable[[Any, Any], bool]] = dict.fromkeys(requested, operator.eq)
+    is_same.update(equivalences or {})
+    return [name for name, value in requested.items() if not is_same[name](stored.get(name), value)]
 
 
 def resume_config(directory: RunDirectory, stored: Config, requested: Config) -> Config:
