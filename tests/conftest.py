@@ -30,8 +30,7 @@ if TYPE_CHECKING:
 # A page of five megabytes at the end of each of some hundred runs; the tests of the report ask for theirs.
 os.environ["ANABRANCH_PAGES"] = "none"
 sys.dont_write_bytecode = False  # as above, for this process
-# As the command does. With Python's default, the collector scans the objects of torch and Numba again and again.
-gc.set_threshold(50_000)
+shortcuts.collect_garbage_rarely()
 shortcuts.skip_fsync()
 shortcuts.cache_parsers()
 torch.set_num_threads(1)

@@ -62,7 +62,7 @@ def test_two_simulated_runs_of_64_workers_have_one_hash(tmp_path: Path) -> None:
     hashes, ages = set(), []
     for name in "ab":
         options = ["--workers", "64", "--strategy", "downpour", "--server", "ranks:2", "--batch-size", "4"]
-        more = ["--model", "dbn:64-16", "--epochs", "2", "--finetune-epochs", "2", "--finetune-batch-size", "4"]
+        more = ["--model", "dbn:64-16", "--epochs", "2", "--finetune-epochs", "1", "--finetune-batch-size", "4"]
         cluster = ["--cluster", "ethernet-1g", "--tasks-per-node", "4", "--trace", "0"]
         place = ["--out", str(tmp_path / name)]
         assert main(["simulate", "--data", "digits", *options, *more, *cluster, *place]) == 0

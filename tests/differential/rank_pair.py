@@ -1,5 +1,6 @@
 """Two long-lived Gloo ranks that run functions on request. They are replaced after an error, a crash or a hang."""
 
+import gc
 import os
 import pickle
 import subprocess
@@ -104,6 +105,8 @@ def serve(rank: int, store: Path) -> None:
         except BaseException as error:
             answer = pickle.dumps((False, f"{type(error).__name__}: {error}\n{traceback.format_exc()}"))
         connection.send_bytes(answer)
+        gc.collect()
+        gc.freeze()  # `spread` lists all objects that are not frozen, and imports and Numba leave many
 
 
 if __name__ == "__main__":

@@ -6,6 +6,7 @@ import shutil
 import stat
 import sys
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 
 import matplotlib
@@ -14,6 +15,7 @@ import numpy.typing as npt
 import scipy.io
 from cluster_standins import NAMES, REAL_PATH, SCRATCH
 from markdown_pages import ROOT
+from platformdirs import user_cache_path
 from sklearn.datasets import load_digits
 from warm_python import python
 
@@ -49,6 +51,7 @@ class Stage:
         write_data(data)
         np.savez(self.here / MINE, x=np.zeros((4, 64), dtype=np.float32), y=np.arange(4))
         (folder / "home/data").symlink_to(data)
+        _share_autotuning(folder / "home")
         for place in PLACES:
             (self._in(place)).mkdir(parents=True)
             (self._in(place) / "data").symlink_to(data)
@@ -74,6 +77,15 @@ class Stage:
         for place in PLACES:
             text = text.replace(place, str(self._in(place)))
         return text
+
+
+def _share_autotuning(home: Path) -> None:
+    """Link the timings of matrix products into a new home folder, so that each page does not measure them again."""
+    timings = user_cache_path("anabranch") / "products"
+    with suppress(OSError):  # the real home folder may be read-only
+        timings.mkdir(parents=True, exist_ok=True)
+        (home / ".cache/anabranch").mkdir(parents=True)
+        (home / ".cache/anabranch/products").symlink_to(timings)
 
 
 def write_data(folder: Path) -> None:

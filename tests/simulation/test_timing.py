@@ -32,11 +32,12 @@ CLUSTER = Cluster(
     seed=5,
     augmentation=AugmentationSpeed(1e6, 5e5, 1e-5),
 )
+SHARD = 18  # examples of a worker: four full batches and a partial one
 
 
-def dataset() -> Dataset:
-    x = torch.rand(90, 16, generator=generator(1))
-    part = Examples(x, torch.arange(90) % 3)
+def dataset(examples: int = 90) -> Dataset:
+    x = torch.rand(examples, 16, generator=generator(1))
+    part = Examples(x, torch.arange(examples) % 3)
     return Dataset("random", part, part, classes=3, image_shape=(4, 4))
 
 
@@ -44,6 +45,7 @@ def resolved(
     workers: int,
     model: str = "dbn:16-8-6",
     *,
+    examples: int = 90,
     stop: str = "epochs",
     patience: int | None = None,
     finetune_workers: str = "all",
@@ -60,7 +62,7 @@ def resolved(
         "finetuning": {"finetune_epochs": 2, "finetune_batch_size": 4, "finetune_workers": finetune_workers}
         | ({"finetune_strategy": finetune_strategy} if finetune_strategy else {}),
     }
-    return resolve(updated(Config(), tables, "a test"), dataset(), 1, Silence())
+    return resolve(updated(Config(), tables, "a test"), dataset(examples), 1, Silence())
 
 
 def timed(run: ResolvedRun, cluster: Cluster = CLUSTER) -> tuple[list[dict[str, Any]], list[Account]]:
@@ -118,7 +120,7 @@ def test_what_needs_one_memory_needs_one_node() -> None:
 )
 @pytest.mark.parametrize("workers", [1, 5])
 def test_it_is_the_time_of_the_run_with_the_mathematics(workers: int, parallel: dict[str, Any], tmp_path: Path) -> None:
-    run = resolved(workers, **parallel)
+    run = resolved(workers, examples=workers * SHARD, **parallel)
     cluster = dataclasses.replace(CLUSTER, nodes=Nodes(1, 5)) if parallel["strategy"] == "hogwild" else CLUSTER
     tasks, accounts = timed(run, cluster)
     full, books = learnt(run, tmp_path / "run", cluster)
@@ -167,7 +169,7 @@ def test_parts_of_a_network_take_the_same_time(
     model: str, augment: str | None, parallel: dict[str, Any], tmp_path: Path
 ) -> None:
     """Those of a DBN's layer tell each other what it makes of the examples, too."""
-    run = resolved(2, model, split=2, augment=augment, **parallel)
+    run = resolved(2, model, examples=2 * SHARD, split=2, augment=augment, **parallel)
     tasks, accounts = timed(run)
     full, books = learnt(run, tmp_path / "run")
     assert accounts == books

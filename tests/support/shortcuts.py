@@ -4,12 +4,31 @@ They apply to pytest's process and to the warm Python. Tests that start a plain 
 """
 
 import functools
+import gc
+import importlib
 import inspect
 import os
 from typing import Any
 
 from tyro import _docstrings
 from tyro._parsers import ParserSpecification
+
+# Anabranch imports most of these on first use, in up to two seconds each, for which the other ranks wait busily.
+PRELOADED_MODULES = (
+    "anabranch.cli.preloaded",
+    "anabranch.estimators",
+    "matplotlib.backends.backend_agg",
+    "matplotlib.figure",
+    "matplotlib.style",
+    "scipy.fft",
+    "scipy.optimize",
+    "torch._dynamo",
+)
+
+
+def collect_garbage_rarely() -> None:
+    """Use the command's threshold. With Python's, the collector scans the objects of torch and Numba very often."""
+    gc.set_threshold(50_000)
 
 
 def skip_fsync() -> None:
@@ -46,9 +65,18 @@ def _cache_key(name: str, value: Any) -> Any:
 
 
 def prepare_for_forking() -> None:
-    """Apply both shortcuts and fill the parser cache, which forked processes inherit."""
-    from anabranch.cli.options import TrainArguments, parse
+    """Do once what each process that is forked from this one would repeat: imports, and the parser of `train`."""
+    import torch
 
+    collect_garbage_rarely()
     skip_fsync()
     cache_parsers()
+    rng_state = torch.get_rng_state()
+    for name in PRELOADED_MODULES:
+        importlib.import_module(name)
+    torch.set_rng_state(rng_state)
+
+    from anabranch.cli.options import TrainArguments, parse
+
     parse([], "anabranch train", "", TrainArguments)
+    gc.freeze()  # a child that looked at all objects at its end would copy their memory

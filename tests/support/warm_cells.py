@@ -6,7 +6,5 @@ import sys
 import shortcuts
 from warm_python import PROGRAM_IS
 
-from anabranch.cli import preloaded  # noqa: F401
-
 shortcuts.prepare_for_forking()
 sys.executable = os.environ[PROGRAM_IS]

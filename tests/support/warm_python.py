@@ -6,7 +6,6 @@ environment; signals are passed on, and both end alike. So a rank of MPI starts 
 """
 
 import atexit
-import gc
 import json
 import os
 import runpy
@@ -71,21 +70,12 @@ def _write(program: Path, text: str) -> None:
 def wait(place: str) -> dict[str, Any] | None:
     """Serve until standard input is closed; in a child: what it is to run."""
     import shortcuts
-    import torch
-
-    drawn = torch.get_rng_state()
-    # Torch imports it where a network is shared out: in a second and a half a rank, for which the others wait busily.
-    import torch._dynamo
-
-    from anabranch.cli import preloaded  # noqa: F401
 
     shortcuts.prepare_for_forking()
-    torch.set_rng_state(drawn)
     server = socket.socket(socket.AF_UNIX)
     server.bind(place)
     server.listen(64)
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # nobody waits for the keepers
-    gc.freeze()  # a child that looked at all objects at its end would copy their memory
     print("ready", flush=True)
     with selectors.DefaultSelector() as selector:
         selector.register(server, selectors.EVENT_READ)
