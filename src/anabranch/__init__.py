@@ -18,7 +18,6 @@ if TYPE_CHECKING:
     from anabranch.api.result import Fit as Fit
     from anabranch.api.spread.interface import Spread as Spread
     from anabranch.api.spread.interface import spread as spread
-    from anabranch.cli.from_python import compare as compare
     from anabranch.comm import Communicator as Communicator
     from anabranch.data import Dataset as Dataset
     from anabranch.data import load as load
@@ -27,6 +26,7 @@ if TYPE_CHECKING:
     from anabranch.estimators import DBNClassifier as DBNClassifier
     from anabranch.estimators import MLPClassifier as MLPClassifier
     from anabranch.estimators import MLPRegressor as MLPRegressor
+    from anabranch.experiments.comparison.interface import compare as compare
     from anabranch.experiments.comparison.result import Comparison as Comparison
     from anabranch.objectives.evaluation.partition import LogPartition as LogPartition
     from anabranch.objectives.evaluation.partition import log_partition as log_partition
@@ -82,7 +82,7 @@ _PUBLIC = {
     **dict.fromkeys(("Batch", "Step"), "anabranch.types"),
     "Communicator": "anabranch.comm",
     "Predictor": "anabranch.api.predictor",
-    "compare": "anabranch.cli.from_python",
+    "compare": "anabranch.experiments.comparison.interface",
     "Comparison": "anabranch.experiments.comparison.result",
     "Density": "anabranch.api.density",
     **dict.fromkeys(("LogPartition", "log_partition"), "anabranch.objectives.evaluation.partition"),

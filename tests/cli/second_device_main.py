@@ -19,12 +19,12 @@ from anabranch.optim import Rule
 from anabranch.training.config.schema import Config, Device
 from anabranch.training.config.tables import updated
 from anabranch.training.data import load_data
-from anabranch.training.folder import RunFolder
 from anabranch.training.input_types import id_finder
 from anabranch.training.placed import placed
 from anabranch.training.progress import Silence
 from anabranch.training.resolve import resolve
 from anabranch.training.run import UserObjects
+from anabranch.training.run_directory import RunDirectory
 from anabranch.training.trainer import Trainer
 from anabranch.training.world import with_world
 
@@ -52,7 +52,7 @@ RUNS["vectors"] = LAYERS | {"parallel": {"strategy": "project-adam", "workers": 
 RUNS["vectors for all"] = NETWORK | {"parallel": {"strategy": "allreduce", "workers": 2, "push": "vectors"}}
 
 
-def trained(options: dict[str, Any], device: str, data: str, folder: RunFolder) -> list[float]:
+def trained(options: dict[str, Any], device: str, data: str, folder: RunDirectory) -> list[float]:
     """The errors of all tasks, and the test error."""
     sizes = {"epochs": 3, "batch_size": 8} | options.get("training", {})
     read = {"data": data} | options.get("data", {})  # pictures of 4 x 4, for the others rows of 16
@@ -112,7 +112,7 @@ def main(library: str, data: str, out: str) -> None:
     torch.set_num_threads(1)
     folder, places = Path(out).parent, ("cpu", second_device.NAME)
     results = {
-        name: [trained(options, place, data, RunFolder(folder / f"{name} {place}")) for place in places]
+        name: [trained(options, place, data, RunDirectory(folder / f"{name} {place}")) for place in places]
         for name, options in RUNS.items()
     }
     Path(out).write_text(json.dumps({"results": results, "waits": waits(waited), "metrics": fit_tokens(places[1])}))

@@ -15,7 +15,7 @@ from anabranch.data.sharding import epoch_batches
 from anabranch.models.convolutional import Convolutional, network
 from anabranch.optim import Rule
 from anabranch.seeding import generator
-from anabranch.training.folder import RunFolder
+from anabranch.training.run_directory import RunDirectory
 from anabranch.utils.tensorfile import tensors_from
 
 SHORT = ["--epochs", "2", "--batch-size", "8", "--threads", "1"]
@@ -46,7 +46,7 @@ def test_named_networks(tmp_path: Path) -> None:
     assert run(grey, tmp_path / "b", "--model", "lenet5-softmax") == "lenet5-softmax:1x28x28-10"
     assert run(colour, tmp_path / "c", "--model", "cifar-quick") == "cifar-quick:3x32x32-10"
     assert (summary(tmp_path / "c")["tasks"][0]["samples_per_second"]) > 0
-    weights = tensors_from(RunFolder(tmp_path / "c").model.read_bytes(), Path("model"))
+    weights = tensors_from(RunDirectory(tmp_path / "c").model.read_bytes(), Path("model"))
     assert sum(tensor.numel() for tensor in weights.values()) == 145_578  # as its authors count them
 
 
@@ -64,7 +64,7 @@ def test_one_worker_is_a_loop_of_torch(data: str, tmp_path: Path) -> None:
             optimizer.zero_grad()
             F.cross_entropy(plain(batch.x), batch.y).backward()
             optimizer.step()
-    found = tensors_from(RunFolder(tmp_path / "run").model.read_bytes(), Path("model"))
+    found = tensors_from(RunDirectory(tmp_path / "run").model.read_bytes(), Path("model"))
     for name, tensor in plain.state_dict().items():
         torch.testing.assert_close(found[f"network.{name}"], tensor, rtol=1e-4, atol=1e-5)
 

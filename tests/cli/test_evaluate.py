@@ -17,7 +17,7 @@ from anabranch.cli.main import main
 from anabranch.data import load
 from anabranch.data.labels import numbers
 from anabranch.objectives.evaluation.classification import Judgement
-from anabranch.training.folder import RunFolder
+from anabranch.training.run_directory import RunDirectory
 
 Captured = pytest.CaptureFixture[str]
 
@@ -102,7 +102,7 @@ def test_what_does_not_fit_is_one_sentence(folder: Path, tmp_path: Path, capsys:
 
 def test_a_runs_own_files_are_spared(folder: Path, capsys: Captured, monkeypatch: pytest.MonkeyPatch) -> None:
     run = folder / "dbn"
-    own = RunFolder(run).own
+    own = RunDirectory(run).own_paths
     assert set(run.iterdir()) <= set(own)
     monkeypatch.chdir(run)
     for path in (*(path.name for path in own), "checkpoints/000001/state.json"):

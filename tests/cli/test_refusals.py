@@ -27,7 +27,7 @@ from cli_helpers import (
 
 from anabranch.cli.main import refusal
 from anabranch.errors import AnabranchError, UsageError
-from anabranch.training.checkpoint import numbered
+from anabranch.training.run_directory import list_checkpoints
 from anabranch.utils.files import write_text
 
 Captured = pytest.CaptureFixture[str]
@@ -168,7 +168,7 @@ def test_somebodys_copy_of_a_checkpoint_is_left_alone(
     newest = checkpoints(broken)[-1]
     for name in (f"{newest.name}.bak", f"{newest.name} copy"):
         shutil.copytree(newest, newest.with_name(name))
-    assert numbered(broken / "checkpoints")[-1] == newest
+    assert list_checkpoints(broken / "checkpoints")[-1] == newest
     assert resume(broken) == 0
     assert_same_result(run, broken)
 

@@ -28,7 +28,7 @@ from cli_helpers import (
 )
 from safetensors.torch import load_file
 
-from anabranch.training.folder import RunFolder
+from anabranch.training.run_directory import RunDirectory
 
 RUNS = {
     "single": [],
@@ -144,7 +144,7 @@ def test_two_processes_do_not_train_in_one_folder(
 ) -> None:
     with broken_off(monkeypatch, saves=1):
         assert train(write_data(tmp_path), tmp_path / "run") == 130
-    with RunFolder(tmp_path / "run").held():
+    with RunDirectory(tmp_path / "run").lock():
         assert sentence(capsys, 2, "train", "--resume", str(tmp_path / "run")) == (
             f"another process is training in {tmp_path}/run: wait for it, or stop it before you resume its run."
         )

@@ -43,7 +43,7 @@ def runs(trained: Path, tmp_path: Path) -> Path:
 def test_the_list(runs: Path, capsys: Captured) -> None:
     other = shutil.copytree(runs / "finished", runs / ("long\n" * 30))
     (other / "summary.json").write_text(json.dumps({"test_error": None, "seconds": 2, "regression": {"r2": 0.8126}}))
-    with RunDirectory(runs / "running").held():
+    with RunDirectory(runs / "running").lock():
         assert main(["runs", str(runs)]) == 0
     said = capsys.readouterr().out
     assert max(map(len, said.splitlines())) <= 80
@@ -66,7 +66,7 @@ def test_what_is_cleaned(runs: Path) -> None:
     program = shutil.copytree(runs / "finished", runs / "program") / "config.toml"
     program.write_text(program.read_text().replace("mlp:64-10", "python:Net"))
     before = set(files_in(runs))
-    with RunDirectory(runs / "running").held():
+    with RunDirectory(runs / "running").lock():
         assert main(["runs", str(runs), "--clean", "--yes"]) == 0
     assert before - set(files_in(runs)) == going
     assert not (runs / "dead").exists()
@@ -82,5 +82,5 @@ def test_it_asks(runs: Path, monkeypatch: pytest.MonkeyPatch, typed: str, code: 
 
 def test_a_run_that_was_resumed_during_the_question_is_kept(runs: Path) -> None:
     (waste,) = find_waste(describe_run(RunDirectory(runs / "dead")))
-    with RunDirectory(runs / "dead").held():
+    with RunDirectory(runs / "dead").lock():
         assert not delete(waste)

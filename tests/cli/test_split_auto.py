@@ -9,7 +9,8 @@ from cli_helpers import CLASSES, WIDTH, write_data, write_slow_cluster
 
 from anabranch.cli.main import main
 from anabranch.training.config.schema import Config
-from anabranch.training.folder import RunFolder, saved_config
+from anabranch.training.resume import load_run_config
+from anabranch.training.run_directory import RunDirectory
 
 MODEL = f"mlp:{WIDTH}-1500-{CLASSES}"
 AUTO = ["--model", MODEL, "--strategy", "allreduce", "--batch-size", "3", "--epochs", "1", "--split", "auto"]
@@ -34,13 +35,13 @@ def test_a_run_keeps_what_was_decided_and_goes_on_with_it(folder: Path, capsys: 
     assert main([*command, "--out", "run"]) == 0
     said = " ".join(capsys.readouterr().out.split())
     assert "4 ranks to employ, by the prices of slow" in said
-    found = decisions(saved_config(RunFolder(folder / "run")))
+    found = decisions(load_run_config(RunDirectory(folder / "run")))
     workers, split, _, _, batch = found
     assert split > 1
     assert (workers * split, workers * batch) == (4, 12)
     assert main([*command, "--resume", "run"]) == 0
     assert "to employ" not in capsys.readouterr().out
-    assert decisions(saved_config(RunFolder(folder / "run"))) == found
+    assert decisions(load_run_config(RunDirectory(folder / "run"))) == found
 
 
 @pytest.mark.slow

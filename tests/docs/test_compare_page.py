@@ -6,9 +6,9 @@ from markdown_pages import read
 from running import Ran
 from understood import understood
 
-from anabranch.cli.compare import CompareArguments
-from anabranch.cli.options import parse
+from anabranch.experiments.comparison.options import CompareArguments
 from anabranch.experiments.comparison.terms import contenders
+from anabranch.training.config.arguments import parse
 
 PAGE = "docs/compare.md"
 

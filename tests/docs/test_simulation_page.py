@@ -6,9 +6,9 @@ from markdown_pages import read, texts
 from running import Ran
 from understood import understood
 
-from anabranch.cli.options import SimulateArguments
 from anabranch.simulation.cluster import load_cluster
 from anabranch.simulation.cluster.toml import shipped
+from anabranch.training.config.arguments import SimulateArguments
 
 PAGE = "docs/simulation.md"
 

@@ -4,10 +4,10 @@ from collections.abc import Sequence
 
 import tyro
 
-from anabranch.cli.compare import CompareArguments
-from anabranch.cli.options import Arguments, SimulateArguments, parse
 from anabranch.cli.split import SplitArguments
+from anabranch.experiments.comparison.options import CompareArguments
 from anabranch.experiments.comparison.terms import contenders
+from anabranch.training.config.arguments import Arguments, SimulateArguments, parse
 
 KINDS: dict[str, type[Arguments]] = {"train": Arguments, "simulate": SimulateArguments, "compare": CompareArguments}
 

@@ -14,10 +14,10 @@ from anabranch.simulation.rows import timing_row
 from anabranch.simulation.stage import ClusterBackend, make_stage, unpriced
 from anabranch.training.config.schema import Config
 from anabranch.training.config.tables import updated
-from anabranch.training.folder import RunFolder
 from anabranch.training.progress import Silence
 from anabranch.training.resolve import resolve
 from anabranch.training.run import ResolvedRun
+from anabranch.training.run_directory import RunDirectory
 from anabranch.training.trainer import Trainer
 
 BATCH, STEPS, EPOCHS = 4, 5, 2
@@ -52,7 +52,7 @@ def resolved(augment: str | None = "shift=1", data_servers: int = 0, workers: in
 
 def learnt(run: ResolvedRun, folder: Path, cluster: Cluster = CLUSTER) -> tuple[str, list[Account]]:
     """Its weights, and the ranks' time."""
-    stage, place = make_stage(run, cluster, None), RunFolder(folder)
+    stage, place = make_stage(run, cluster, None), RunDirectory(folder)
     place.create(run.config)
     backend = ClusterBackend(stage)
     summary = Trainer(run, backend, place).train()

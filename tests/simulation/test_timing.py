@@ -16,10 +16,10 @@ from anabranch.simulation.stage import ClusterBackend, Stage, make_stage
 from anabranch.simulation.timing import Lengths, TimingTrainer, check_timing_only
 from anabranch.training.config.schema import Config
 from anabranch.training.config.tables import updated
-from anabranch.training.folder import RunFolder
 from anabranch.training.progress import Silence
 from anabranch.training.resolve import resolve
 from anabranch.training.run import ResolvedRun
+from anabranch.training.run_directory import RunDirectory
 from anabranch.training.trainer import Trainer
 from anabranch.types import Batch
 
@@ -72,7 +72,7 @@ def timed(run: ResolvedRun, cluster: Cluster = CLUSTER) -> tuple[list[dict[str, 
 
 def learnt(run: ResolvedRun, folder: Path, cluster: Cluster = CLUSTER) -> tuple[list[dict[str, Any]], list[Account]]:
     stage = make_stage(run, cluster, None)
-    place, backend = RunFolder(folder), ClusterBackend(stage)
+    place, backend = RunDirectory(folder), ClusterBackend(stage)
     place.create(run.config)
     summary = Trainer(run, backend, place).train()
     return summary["tasks"], backend.ledger.accounts()

@@ -76,7 +76,7 @@ def prepare_for_forking() -> None:
         importlib.import_module(name)
     torch.set_rng_state(rng_state)
 
-    from anabranch.cli.options import TrainArguments, parse
+    from anabranch.training.config.arguments import TrainArguments, parse
 
     parse([], "anabranch train", "", TrainArguments)
     gc.freeze()  # a child that looked at all objects at its end would copy their memory

@@ -10,10 +10,10 @@ from anabranch.data import Dataset, Examples
 from anabranch.errors import DataError, UsageError
 from anabranch.training.config.schema import Config
 from anabranch.training.config.tables import updated
-from anabranch.training.folder import RunFolder
 from anabranch.training.progress import Silence
 from anabranch.training.resolve import resolve
 from anabranch.training.run import ResolvedRun
+from anabranch.training.run_directory import RunDirectory
 from anabranch.training.setup import set_up
 from anabranch.training.world import agreed
 
@@ -54,7 +54,7 @@ def test_the_first_rank_decides_and_the_others_follow(monkeypatch: pytest.Monkey
             loaded.append((comm.rank, config.training.dtype))
             return resolve(config, Dataset("random", part, part, 3), 1, Silence())
 
-        run, folder = set_up(config, comm, Silence(), resolved, lambda _: RunFolder(Path(f"by-{comm.rank}")))
+        run, folder = set_up(config, comm, Silence(), resolved, lambda _: RunDirectory(Path(f"by-{comm.rank}")))
         return run.numerics.precision, folder.path
 
     assert SimulatedWorld(3).run(program) == [("float64", Path("by-0"))] * 3

@@ -11,7 +11,7 @@ from anabranch.comm.simulated import SimulatedWorld
 from anabranch.data import Dataset, Examples
 from anabranch.errors import CheckpointError, DataError
 from anabranch.training.data import same_data
-from anabranch.training.folder import RunFolder
+from anabranch.training.run_directory import RunDirectory
 
 
 def drawn(seed: int) -> Dataset:
@@ -19,12 +19,12 @@ def drawn(seed: int) -> Dataset:
     return Dataset("drawn", Examples(rows[:9]), Examples(rows[9:]))
 
 
-def check_here(data: Dataset, folder: RunFolder | None) -> None:
+def check_here(data: Dataset, folder: RunDirectory | None) -> None:
     SimulatedWorld(1).run(lambda comm: same_data(data, comm, folder))
 
 
 def test_a_folder_keeps_to_the_data_with_which_it_began(tmp_path: Path) -> None:
-    folder = RunFolder(tmp_path)
+    folder = RunDirectory(tmp_path)
     check_here(drawn(0), folder)
     noted = folder.data.read_bytes()
     check_here(drawn(0), folder)
@@ -42,7 +42,7 @@ def test_data_are_scaled_as_when_the_run_began(tmp_path: Path) -> None:
     for stored, then in ((bits, 1 / 255), (bits.float() * 5, 1 / 5)):
         began = Dataset("bits", Examples(stored[:9] * then), Examples(stored[9:] * then))
         now = Dataset("bits", Examples(stored[:9]), Examples(stored[9:]))
-        folder = RunFolder(tmp_path / str(stored.dtype))
+        folder = RunDirectory(tmp_path / str(stored.dtype))
         folder.path.mkdir()
         check_here(began, folder)
         for found in SimulatedWorld(2).run(lambda comm, now=now, folder=folder: same_data(now, comm, folder)):
@@ -52,7 +52,7 @@ def test_data_are_scaled_as_when_the_run_began(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("content", ["", "[1]", '{"examples": 9}', '{"values": [], "colour": 3}'])
 def test_a_damaged_note(content: str, tmp_path: Path) -> None:
-    folder = RunFolder(tmp_path)
+    folder = RunDirectory(tmp_path)
     folder.data.write_text(content)
     with pytest.raises(CheckpointError, match=r"data\.json cannot be read: delete it to take the data as they are"):
         check_here(drawn(0), folder)

@@ -11,8 +11,9 @@ from torch import nn
 
 import anabranch
 from anabranch.cli.main import main
-from anabranch.training.checkpoint import TIME_LIMIT, numbered
-from anabranch.training.folder import RunFolder, saved_config
+from anabranch.training.checkpoint import TIME_LIMIT
+from anabranch.training.resume import load_run_config
+from anabranch.training.run_directory import RunDirectory, list_checkpoints
 
 MLP = ["--model", "mlp:64-10", "--epochs", "3"]
 DBN = ["--model", "dbn:64-8-8", "--epochs", "3", "--finetune-epochs", "3"]
@@ -53,7 +54,7 @@ def test_continued_run_equals_unlimited_run(options, limit):
     assert set(epochs(continued)) == {3}
     assert continued["weights_sha256"] == whole["weights_sha256"]
     assert Path("run/steps.jsonl").read_text().count("\n") == Path("whole/steps.jsonl").read_text().count("\n")
-    assert len(numbered(Path("run/checkpoints"))) <= 2
+    assert len(list_checkpoints(Path("run/checkpoints"))) <= 2
 
 
 def test_asynchronous_run_continues():
@@ -65,12 +66,12 @@ def test_only_a_larger_limit_is_stored_and_continues():
     train(*MLP, "--max-seconds", "1e-9")
     assert epochs(resume("--max-seconds", "0")) == epochs(resume("--max-seconds", "1e-9")) == [1]
     assert epochs(resume("--max-seconds", "2e-9")) == epochs(resume("--max-seconds", "2e-9")) == [2]
-    assert saved_config(RunFolder(Path("run"))).run.max_seconds == 2e-9
+    assert load_run_config(RunDirectory(Path("run"))).run.max_seconds == 2e-9
 
 
 def test_checkpoint_that_does_not_record_the_cause_continues():
     train(*MLP, "--max-seconds", "0")
-    state = numbered(Path("run/checkpoints"))[-1] / "state.json"
+    state = list_checkpoints(Path("run/checkpoints"))[-1] / "state.json"
     content = json.loads(state.read_text())
     del content["progress"]["running"][TIME_LIMIT]
     state.write_text(json.dumps(content))

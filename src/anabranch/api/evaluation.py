@@ -57,7 +57,7 @@ def estimate_likelihood(
     """
     dbn, parts = generative_model(trained.dbn, trained.config), {name: examples}
     if with_training:
-        parts = {"training": own_part(trained.config, "train", noted=trained.folder.noted_data()).examples} | parts
+        parts = {"training": own_part(trained.config, "train", noted=trained.folder.read_data_note()).examples} | parts
     torch.set_num_threads(useful_threads(dbn.layers[-1].weight.numel(), runs, cores()))
     return likelihood(dbn, parts, runs=runs, steps=steps)
 
@@ -69,7 +69,7 @@ def write_predictions(trained: Trained, selection: Selection, path: Path, say: C
     if trained.config.model.outputs == "linear":
         raise UsageError("--predictions is for classes: a regression's are written by  anabranch predict RUN DATA")
     outputs = count_outputs(trained.network, selection, trained.config)
-    names = class_names(trained.folder.noted_data(), selection.class_names, outputs)
+    names = class_names(trained.folder.read_data_note(), selection.class_names, outputs)
     batches = iterate_batches(trained, selection, say)
     text = predictions(trained.network, batches, names, trained.config.model.outputs, selection.examples.origin)
     make_folder(path.parent)

@@ -75,7 +75,7 @@ def onnx_bytes(trained: Trained, network: nn.Module, preparation: Preparation | 
         UsageError: the packages for ONNX are missing, or the model does not tell its number of inputs.
         AnabranchError: the exporter cannot translate a module of the user's own.
     """
-    noted, dtype = trained.folder.noted_data(), trained.config.training.numerics.weights
+    noted, dtype = trained.folder.read_data_note(), trained.config.training.numerics.weights
     example = _example_ids(network, noted, dtype) if noted else None
     if example is None and trained.inputs is None:
         raise UsageError(

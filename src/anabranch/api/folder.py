@@ -78,7 +78,7 @@ class Begun:
 
 def as_begun(folder: RunDirectory, module: nn.Module) -> Begun:
     """Infer how the run in `folder`, if there is one, has trained `module`."""
-    note = folder.noted_data()
+    note = folder.read_data_note()
     return Begun(_read_tensor_names(folder) == set(state_tensors(module)), note is not None and note.sketch.classes > 0)
 
 

@@ -41,7 +41,6 @@ from anabranch.training.config.schema import Config, grouped
 from anabranch.training.config.settled import with_scale
 from anabranch.training.config.tables import updated, with_usual
 from anabranch.training.data import named_id_finder, tell_data, with_validation
-from anabranch.training.folder import RunFolder
 from anabranch.training.input_types import InputTrace, id_finder
 from anabranch.training.model_checks import as_taken, for_trials, try_out
 from anabranch.training.partitions import as_partition, check_partitioned, check_uncarried, pooled
@@ -49,6 +48,7 @@ from anabranch.training.plans import strategy_factory
 from anabranch.training.progress import Display
 from anabranch.training.resolve import TAKING_ANY_SIZE, resolve
 from anabranch.training.run import ResolvedRun, UserObjects
+from anabranch.training.run_directory import RunDirectory
 from anabranch.types import Batch
 from anabranch.utils.notices import notice
 
@@ -229,10 +229,10 @@ class FitInputs:
             return None
         return self.model if self.begun.alone else learner(self.model, self.loss)
 
-    def as_in(self, folder: RunFolder) -> "FitInputs":
+    def as_in(self, folder: RunDirectory) -> "FitInputs":
         """The same, treated as the run in `folder` began, if there is one."""
         begun = self.begun if isinstance(self.model, str) else as_begun(folder, self.model)
-        return dataclasses.replace(self, begun=begun, noted=folder.noted_data())
+        return dataclasses.replace(self, begun=begun, noted=folder.read_data_note())
 
     @contextmanager
     def in_training(self, config: Config) -> Iterator[None]:

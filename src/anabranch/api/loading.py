@@ -90,7 +90,7 @@ def read_trained(path: Path) -> Trained:
             "that program has its code: load model.safetensors there."
         )
     tensors = tensors_from(folder.read_model(), folder.model)
-    noted = folder.noted_data() if config.model.units == "potts" else None
+    noted = folder.read_data_note() if config.model.units == "potts" else None
     encoding = noted.preparation.encoding if noted and noted.preparation else ()
     model = untried_model(config.model, config.training.seed, config.training.numerics, encoding)
     if not isinstance(model, DBN):

@@ -70,7 +70,7 @@ class Predictor:
     @classmethod
     def of(cls, trained: Trained) -> Self:
         """That of a run that was read."""
-        noted, model = trained.folder.noted_data(), trained.dbn if trained.network is None else trained.network
+        noted, model = trained.folder.read_data_note(), trained.dbn if trained.network is None else trained.network
         assert model is not None
         try:
             preparation = learnt(trained.config, noted)

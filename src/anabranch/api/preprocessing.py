@@ -9,7 +9,7 @@ from anabranch.data.scaling import affine
 from anabranch.errors import UsageError, flag
 from anabranch.training.config.model import PROGRAM
 from anabranch.training.config.schema import Config
-from anabranch.training.whereabouts import check_there
+from anabranch.training.resume import check_data_exists
 from anabranch.utils.notices import notice
 
 _BEYOND = 2.0  # values up to this may be of data in [0, 1], a little outside
@@ -27,7 +27,7 @@ def own_data(config: Config, noted: Note | None = None) -> Division:
         raise UsageError(
             f"the run's data were given by a Python program, which alone has them: name others with  {flag('data')}."
         )
-    check_there(config)
+    check_data_exists(config)
     return load_unscaled(
         options.data,
         **config.reading,

@@ -105,7 +105,7 @@ def write_samples(
 
 def _to_brightness(pictures: Tensor, trained: Trained) -> Tensor:
     """Map samples to 0 (black) to 1, undoing any per-pixel scaling of the data."""
-    note = trained.folder.noted_data()
+    note = trained.folder.read_data_note()
     stored = note.preparation.scaling.brightness(pictures) if note and note.preparation else None
     if stored is not None:
         return stored

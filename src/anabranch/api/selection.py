@@ -16,7 +16,7 @@ from anabranch.data.scaling import check_unscaled
 from anabranch.errors import DataError, UsageError, flag
 from anabranch.training.config.schema import Config
 from anabranch.training.plans import evaluation_batch_size
-from anabranch.training.whereabouts import is_gone
+from anabranch.training.resume import is_data_missing
 
 Part = Literal["train", "validation", "test"]
 
@@ -99,7 +99,7 @@ def other_part(
         DataError: they have a class that the run has not learnt.
         UsageError, DataError: as `anabranch.data.load`.
     """
-    if noted and is_gone(config) and (labels, test_fraction, scale) == (None, None, None):
+    if noted and is_data_missing(config) and (labels, test_fraction, scale) == (None, None, None):
         moved = config.changed(data=data)
         with suppress(UsageError, DataError):
             return own_part(moved, part, width=width, noted=noted)

@@ -33,9 +33,9 @@ from anabranch.training.callback import Callback
 from anabranch.training.checkpoint import load_world
 from anabranch.training.config.schema import Config
 from anabranch.training.device import using_device, with_device
-from anabranch.training.folder import RunFolder
 from anabranch.training.progress import Display, Silence, make_display
 from anabranch.training.run import ResolvedRun
+from anabranch.training.run_directory import RunDirectory
 from anabranch.training.setup import set_up
 from anabranch.training.trainer import Trainer
 from anabranch.training.world import check_same_options, check_started, joins_nobody, own_cores, with_world
@@ -75,7 +75,7 @@ def fitted(
     with using_device(device, module), on_its_own(joins_nobody(world) or _simulates(config, cluster)):
         resume = resume or (config.run.out is not None and may_be_restarted())
         if resume and config.run.out is not None:
-            given, config = given.as_in(RunFolder(Path(config.run.out))), as_decided(config)
+            given, config = given.as_in(RunDirectory(Path(config.run.out))), as_decided(config)
         config = with_world(config)
         world = config.parallel.world
         if cluster is not None and world in PROCESSES:
@@ -108,7 +108,7 @@ def _fitted_on(
     progress: bool,
 ) -> Fit:
     if not resume and config.run.out is not None and not (comm and comm.rank):
-        RunFolder(Path(config.run.out)).check_free()
+        RunDirectory(Path(config.run.out)).check_free()
     display: Display = make_display() if progress and not (comm and comm.rank) else Silence()
     config, cores = with_device(config, display.say), own_cores(comm)
     if (module := given.module) is not None:
@@ -117,7 +117,7 @@ def _fitted_on(
             share_module(comm, module)
     stage_of = cache(lambda run: make_stage(run, cluster, None) if cluster else None)
 
-    def folder_of(run: ResolvedRun) -> RunFolder | None:
+    def folder_of(run: ResolvedRun) -> RunDirectory | None:
         stage_of(run)  # what the cluster refuses leaves no folder
         if cluster and (missing := unpriced(run, cluster)):
             display.say(missing)
@@ -149,7 +149,7 @@ def _check_no_inference_tensors(module: nn.Module) -> None:
 
 def _trained(
     run: ResolvedRun,
-    folder: RunFolder | None,
+    folder: RunDirectory | None,
     display: Display,
     comm: Communicator | None,
     stage: Stage | None,

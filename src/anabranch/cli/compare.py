@@ -6,14 +6,14 @@ from pathlib import Path
 
 from rich.console import Console
 
-from anabranch.cli.compare_options import CompareArguments, default_config
-from anabranch.cli.compare_runner import run_comparison, time_comparison, to_terminal_table
-from anabranch.cli.options import parse
-from anabranch.cli.pages import write_page
+from anabranch.experiments.comparison.options import CompareArguments, default_config
 from anabranch.experiments.comparison.ranking import answer
+from anabranch.experiments.comparison.runner import run_comparison, time_comparison, to_terminal_table
 from anabranch.experiments.comparison.study import Study
 from anabranch.experiments.comparison.tables import all_sheets
 from anabranch.experiments.comparison.writing import notes
+from anabranch.experiments.output import write_page
+from anabranch.training.config.arguments import parse
 from anabranch.utils.output import say
 
 DESCRIPTION = f"""\

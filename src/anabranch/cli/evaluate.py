@@ -249,7 +249,7 @@ def _measured(
 ) -> tuple[list[str], dict[str, Any]]:
     """Of the classifier, if there is one and there are labels, else of the RBMs: lines for people, and data."""
     config, batches = trained.config, iterate_batches(trained, selection, say)
-    noted = trained.folder.noted_data()
+    noted = trained.folder.read_data_note()
     known = noted.preparation if noted else None
 
     def worst(mistakes: list[dict[str, Any]], names: Sequence[str] = ()) -> list[str]:
@@ -288,7 +288,7 @@ def _selected(options: Arguments, trained: Trained) -> Selection:
             test_fraction=options.test_fraction,
             scale=options.scale,
             width=trained.inputs,
-            noted=trained.folder.noted_data(),
+            noted=trained.folder.read_data_note(),
         )
     for name, value in (
         ("--test-fraction", options.test_fraction),
@@ -299,4 +299,4 @@ def _selected(options: Arguments, trained: Trained) -> Selection:
             raise UsageError(
                 f"{name} {value} is for other data (--data): the run's own are divided and scaled as they were."
             )
-    return own_part(trained.config, options.part, width=trained.inputs, noted=trained.folder.noted_data())
+    return own_part(trained.config, options.part, width=trained.inputs, noted=trained.folder.read_data_note())

@@ -67,7 +67,7 @@ def main(arguments: Sequence[str]) -> int:
     path = checked_out(options.out, trained, f"exported.{options.format}")
     say = make_display().say
     network = plain_network(trained)
-    noted = trained.folder.noted_data()
+    noted = trained.folder.read_data_note()
     known = noted.preparation if noted else None
     usual = options.format == "onnx" and known and (known.encoding or known.targets or trained.config.data.target)
     raw = learnt(trained.config, noted) if options.inputs == "raw" or (usual and not options.inputs) else None
@@ -91,7 +91,7 @@ def main(arguments: Sequence[str]) -> int:
 def _sentences(trained: Trained, path: Path, form: Format, raw: Preparation | None) -> list[str]:
     inputs = f"x [batch, {(raw and len(raw.encoding)) or trained.inputs or 'inputs'}]"
     outputs = "logits [batch, classes]" if trained.network is not None else "activities of the top layer [batch, units]"
-    noted = trained.folder.noted_data()
+    noted = trained.folder.read_data_note()
     read = noted.preparation if noted else None
     values = f"{read.scaling.says}; data.json has scale and shift" if read else SCALES[trained.config.data.scale]
     if trained.outputs == "predictions":

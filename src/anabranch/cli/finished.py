@@ -79,7 +79,7 @@ def check_spared(trained: Trained, option: str, path: Path, *beside: str, data: 
         UsageError: one of them is the run's own, or lies in a folder of its own; or it is of the data.
     """
     check_named(option, path)
-    own = {file.resolve() for file in trained.folder.own}
+    own = {file.resolve() for file in trained.folder.own_paths}
     for written in (path, *map(path.with_suffix, beside)):
         place, what = written.resolve(), ""
         if own & {place, *place.parents}:

@@ -12,10 +12,10 @@ import tyro
 from rich.console import Console
 from rich.table import Table
 
-from anabranch.cli.pages import text_table, write_page
 from anabranch.errors import AnabranchError, Interrupted, UsageError, unknown_name
 from anabranch.experiments.catalogue import PAPERS
 from anabranch.experiments.findings import TEXTS, Comparison, Findings, answer
+from anabranch.experiments.output import text_table, write_page
 from anabranch.experiments.paper import Paper, Scope, World, why_unmeasured, with_dtype
 from anabranch.experiments.reproduction import Reproduction
 from anabranch.experiments.results import has_whole_results, left_out

@@ -146,7 +146,7 @@ def _data(options: Arguments, trained: Trained, display: Display) -> Selection |
     if options.data is not None:
         config = config.changed(data=options.data)
     try:
-        return own_part(config, "train", width=trained.inputs, noted=trained.folder.noted_data())
+        return own_part(config, "train", width=trained.inputs, noted=trained.folder.read_data_note())
     except AnabranchError as error:
         if options.label is not None or options.data is not None:
             raise

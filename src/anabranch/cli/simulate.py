@@ -11,15 +11,14 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-from anabranch.cli.options import SimulateArguments, as_config, check_unread, parse
-from anabranch.cli.pages import write_page
 from anabranch.cli.sharing import is_open, simulated
-from anabranch.cli.sweep_runner import Sweep
 from anabranch.errors import Interrupted, UsageError
+from anabranch.experiments.output import write_page
 from anabranch.experiments.report.wanted import wanted
 from anabranch.experiments.runner import Pace
 from anabranch.simulation.cluster import Cluster, load_cluster
 from anabranch.simulation.pictures import draw_sweep
+from anabranch.simulation.runner import Sweep
 from anabranch.simulation.stage import Stage, undisturbing, unpriced
 from anabranch.simulation.sweep import (
     Row,
@@ -32,6 +31,7 @@ from anabranch.simulation.sweep import (
     traced_count,
     unused_network,
 )
+from anabranch.training.config.arguments import SimulateArguments, as_config, check_unread, parse
 from anabranch.training.config.checks import check_before_launch
 from anabranch.training.config.schema import Config
 from anabranch.training.listing import format_result

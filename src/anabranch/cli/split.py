@@ -10,9 +10,8 @@ from typing import Annotated
 import tyro
 from rich.console import Console
 
-from anabranch.cli.options import check_unread
-from anabranch.cli.pages import write_page
 from anabranch.errors import UsageError, flag
+from anabranch.experiments.output import write_page
 from anabranch.experiments.report.sharing import SHARES
 from anabranch.experiments.report.wanted import wanted
 from anabranch.models.parallel.plan import Cut, plan
@@ -24,8 +23,9 @@ from anabranch.simulation.replica import Sharing, StepTime, outline, parse_memor
 from anabranch.simulation.shares import rank_row, table, way_row
 from anabranch.simulation.sweep import parse_counts
 from anabranch.simulation.trace import write_trace
+from anabranch.training.config.arguments import check_unread
+from anabranch.training.config.checks import check_recomputing
 from anabranch.training.config.schema import ModelOptions
-from anabranch.training.config.sharing import check_recomputing
 from anabranch.training.progress import make_display
 from anabranch.training.run_directory import RunDirectory
 from anabranch.utils.files import make_folder, write_json, write_text

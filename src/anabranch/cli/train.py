@@ -9,33 +9,31 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from anabranch.cli.options import TrainArguments, as_config, parse
-from anabranch.cli.pages import write_page
 from anabranch.cli.sharing import for_ranks, is_open, shared_out
 from anabranch.comm.base import Communicator
 from anabranch.comm.processes import PROCESSES, processes
 from anabranch.errors import AnabranchError, Interrupted, PeerLost, RunLost, UsageError
+from anabranch.experiments.output import write_page
 from anabranch.experiments.report.wanted import wanted
 from anabranch.simulation.automatic import agreed, decisions
 from anabranch.strategies.catalogue import find
 from anabranch.strategies.parameter_server.meeting import by_first
 from anabranch.training.backend import make_backend
-from anabranch.training.checkpoint import numbered
+from anabranch.training.config.arguments import TrainArguments, as_config, parse
 from anabranch.training.config.schema import Config
 from anabranch.training.data import check_noted, load_data
-from anabranch.training.device import tell_moved
 from anabranch.training.divided import named
-from anabranch.training.folder import RunFolder, claimed_path, resumed_config, saved_config
 from anabranch.training.progress import Display, Standby, make_display
 from anabranch.training.resolve import resolve
+from anabranch.training.resume import check_data_exists, check_same_workers, load_run_config, resume_config
 from anabranch.training.run import ResolvedRun, living
-from anabranch.training.setup import set_up
+from anabranch.training.run_directory import RunDirectory, list_checkpoints
+from anabranch.training.setup import open_run_directory, set_up
 from anabranch.training.summary import answer, sentences
 from anabranch.training.trainer import Trainer, survives_failures
-from anabranch.training.whereabouts import check_there
 from anabranch.training.world import own_cores, with_world
 from anabranch.utils.formatting import quoted
-from anabranch.utils.launch import Report, has_mpirun, run_local, run_mpirun, tell_folder
+from anabranch.utils.launch import Report, has_mpirun, run_local, run_mpirun
 from anabranch.utils.launch_info import (
     announced_ranks,
     idle_tasks,
@@ -49,7 +47,6 @@ from anabranch.utils.launch_info import (
     torch_ranks,
 )
 from anabranch.utils.notices import notice
-from anabranch.utils.signals import how_to_stop
 from anabranch.utils.status import printing_status
 from anabranch.utils.watchdog import watched
 
@@ -74,7 +71,7 @@ def restarting(
             return start(words)
         except RunLost as lost:
             folder = resumed or lost.folder
-            saved = folder is not None and numbered(RunFolder(Path(folder)).checkpoints)
+            saved = folder is not None and list_checkpoints(RunDirectory(Path(folder)).checkpoints)
             failures[how := (lost.lost, saved[-1] if saved else None)] += 1
             if failures[how] > 2:
                 print(
@@ -167,11 +164,11 @@ def main(arguments: Sequence[str]) -> int:
     if (
         options.resume is None and not options.overwrite and config.run.out and own_rank() == 0
     ):  # which makes the folder
-        RunFolder(Path(config.run.out)).check_free()
+        RunDirectory(Path(config.run.out)).check_free()
     if options.resume is not None:
-        folder = RunFolder(Path(options.resume))
-        saved = saved_config(folder)
-        config = resumed_config(folder, saved, config.changed(**decisions(saved)) if undecided else config)
+        folder = RunDirectory(Path(options.resume))
+        saved = load_run_config(folder)
+        config = resume_config(folder, saved, config.changed(**decisions(saved)) if undecided else config)
         config = _where_it_is_now(config, arguments)
     elif undecided:
         config = shared_out(config, options.cluster)
@@ -201,7 +198,7 @@ def _to_resume(options: TrainArguments) -> str | None:
     if out is None and options.resume is None and (options.auto_resume or options.overwrite):
         raise UsageError("--auto-resume and --overwrite are about the run's folder: give --out, too.")
     again = restarted() if options.overwrite else options.auto_resume or may_be_restarted()
-    return out if again and out and options.resume is None and RunFolder(Path(out)).config.is_file() else None
+    return out if again and out and options.resume is None and RunDirectory(Path(out)).config.is_file() else None
 
 
 def _where_it_is_now(config: Config, arguments: Sequence[str]) -> Config:
@@ -256,10 +253,10 @@ def _run(config: Config, *, resume: bool, overwrite: bool, undecided: bool) -> i
         comm,
         display,
         partial(_resolved, cores=own_cores(comm), display=display, resume=resume),
-        partial(run_folder, display=display, resume=resume, overwrite=overwrite),
+        partial(open_run_directory, display=display, resume=resume, overwrite=overwrite),
         AnabranchError,  # what is not foreseen ends all ranks in `main`, which says where it happened
     )
-    if resume and (finished := folder.finished_summary()):
+    if resume and (finished := folder.read_summary()):
         return _report(folder, finished, display) if leads else 0
     charted = wanted() and comm is None and run.model.layered and run.span == 1  # ranks would wait for the test
     try:
@@ -278,12 +275,12 @@ def _run(config: Config, *, resume: bool, overwrite: bool, undecided: bool) -> i
 
 
 @contextmanager
-def saying_how_to_go_on(folder: RunFolder) -> Iterator[None]:
+def saying_how_to_go_on(folder: RunDirectory) -> Iterator[None]:
     """Add the command that resumes the run to the message of an interruption, or of a rank's death."""
     try:
         yield
     except PeerLost as lost:
-        saved = numbered(folder.checkpoints)
+        saved = list_checkpoints(folder.checkpoints)
         last = f"the last checkpoint is {saved[-1]}" if saved else "there is no checkpoint yet, so that it begins anew"
         sentence = (
             f"{lost.who} is lost, without which the others cannot go on: start "
@@ -305,37 +302,19 @@ def _resolved(config: Config, cores: int, display: Display, *, resume: bool) -> 
     Raises:
         UsageError, DataError: as `load_data` and `resolve`; or one that goes on has other data than it began with.
     """
-    folder = RunFolder(Path(config.run.out or ""))
+    folder = RunDirectory(Path(config.run.out or ""))
     if resume:
-        folder.check_workers(config)
-        check_there(config)
-    dataset = load_data(config, display, folder.noted_data() if resume else None)
+        check_same_workers(folder, config)
+        check_data_exists(config)
+    dataset = load_data(config, display, folder.read_data_note() if resume else None)
     if resume:  # before the model is found not to fit them
         check_noted(dataset, folder)
     return resolve(config, dataset, cores, display)
 
 
-def run_folder(run: ResolvedRun, display: Display, *, resume: bool, overwrite: bool = False) -> RunFolder:
-    """The folder of `run`, made unless it goes on there; how to stop it is said, where that is not plain.
-
-    Raises:
-        UsageError, StorageError: there is something else, or it cannot be written.
-    """
-    folder = RunFolder(Path(run.config.run.out or claimed_path(run.config)))
-    if resume:
-        tell_moved(folder, run.config)
-        folder.recover()
-    else:
-        folder.create(run.config, overwrite=overwrite)
-    tell_folder(folder.path)
-    if stopping := how_to_stop():
-        display.say(stopping)
-    return folder
-
-
-def _end_with_the_living(comm: Communicator, folder: RunFolder) -> None:
+def _end_with_the_living(comm: Communicator, folder: RunDirectory) -> None:
     """Report, and leave without MPI's own end, which would wait for whoever has died until then. Does not return."""
-    by_first(comm, lambda: _report(folder, folder.finished_summary() or {}, make_display()))
+    by_first(comm, lambda: _report(folder, folder.read_summary() or {}, make_display()))
     Report(0).tell()
     processes("mpi").leave()
 
@@ -350,7 +329,7 @@ def _outlive_the_dead(comm: Communicator, run: ResolvedRun) -> None:
         processes(run.config.parallel.world).leave()
 
 
-def _report(folder: RunFolder, summary: dict[str, Any], display: Display) -> int:
+def _report(folder: RunDirectory, summary: dict[str, Any], display: Display) -> int:
     for line in sentences(summary, folder):
         display.say(line)
     write_page(folder.path, display.say)

@@ -51,6 +51,7 @@ from anabranch.strategies import (
     TaskState,
 )
 from anabranch.strategies.catalogue import find
+from anabranch.strategies.declaration import capabilities_of
 from anabranch.strategies.monitor import Watch
 from anabranch.training.build import build_network
 from anabranch.training.config.defaults import TRIAL, tell_idle
@@ -168,7 +169,7 @@ class NetworkEstimator(Kept, BaseEstimator, ABC):
             workers = workers.on(x, labels, partitioned=self.partitioned)
             config = self._config(x, course(self), workers)
             phase, rows = self._weighted(self._phase(config), x, labels, weights, workers)
-            if held and hasattr(phase.plan.strategy, "hosting"):
+            if held and capabilities_of(phase.plan.strategy).asynchronous:
                 raise UsageError(
                     f"early_stopping needs workers that go in step, and under {config.parallel.strategy} each goes at "
                     "its own pace: use strategy='averaging', or leave early_stopping out."

@@ -15,6 +15,7 @@ from anabranch.objectives import Precision
 from anabranch.optim import Rule
 from anabranch.strategies import CATALOGUE, Strategy
 from anabranch.strategies.catalogue import name_of
+from anabranch.strategies.declaration import capabilities_of
 
 Arithmetic = Literal["input", Precision]
 """input: that of X where it is float32 or float64, else float64; bf16-mixed: bfloat16 products, float32 weights."""
@@ -126,11 +127,11 @@ def chosen(strategy: Any, named: Strategy) -> Strategy:
         UsageError: it brings a rule of its own, or wants ranks that serve.
     """
     result: Any = named if isinstance(strategy, str) else strategy
-    if (getattr(result, "parts", None) or 1) > 1 and name_of(result) is not None:
+    if (capabilities_of(result).parts or 1) > 1 and name_of(result) is not None:
         raise UsageError("a network in parts is for `anabranch train` and `anabranch.fit`: use another strategy.")
     if isinstance(strategy, str):
         return named
-    if getattr(getattr(strategy, "hosting", None), "servers", 0):
+    if capabilities_of(strategy).served:
         raise UsageError("ranks that serve are for `anabranch train`: leave hosting out of the strategy.")
     rule = getattr(strategy, "rule", None)
     if isinstance(rule, Rule) and is_dataclass(strategy):

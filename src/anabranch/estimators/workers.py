@@ -22,6 +22,7 @@ from anabranch.estimators.inputs import rows_of
 from anabranch.estimators.parameters import RandomState, seed_of, whole
 from anabranch.objectives.numerics import Numerics
 from anabranch.strategies import Shard, Strategy
+from anabranch.strategies.declaration import capabilities_of
 from anabranch.training.backend import make_backend
 from anabranch.training.config.schema import Config, ParallelOptions, World
 from anabranch.training.device import using_device, with_products
@@ -116,7 +117,11 @@ class Workers:
         """
         if self.sizes:
             check_partitioned(strategy)
-        if self.comm and hasattr(strategy, "hosting") and (self.carried or Feature.WINDOW not in self.comm.provides):
+        if (
+            self.comm
+            and capabilities_of(strategy).asynchronous
+            and (self.carried or Feature.WINDOW not in self.comm.provides)
+        ):
             raise UsageError("here this strategy needs a rank that serves: use anabranch.fit, or strategy='averaging'.")
         return strategy
 

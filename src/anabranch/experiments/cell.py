@@ -262,7 +262,7 @@ def start(cell: Cell, folder: Path, more: Sequence[str] = ()) -> CellProcess:
 def is_held(cell: Cell, folder: Path) -> bool:
     """Return whether another process is training in a run of `cell`."""
     path = folder / cell.name / "run"
-    return any(run.is_held() for run in (RunDirectory(path), *RunDirectory.find_in_sweep(path)))
+    return any(run.is_locked() for run in (RunDirectory(path), *RunDirectory.find_in_sweep(path)))
 
 
 def conclude(cell: Cell, folder: Path, code: int, said: str, seconds: float, others: float = 0.0) -> Outcome:
@@ -325,4 +325,4 @@ def _read_outcome(path: Path, seconds: float) -> Outcome:
 
 
 def _count_test_examples(runs: Sequence[RunDirectory]) -> int | None:
-    return next((note.sketch.test_examples for run in runs if (note := run.noted_data())), None)
+    return next((note.sketch.test_examples for run in runs if (note := run.read_data_note())), None)

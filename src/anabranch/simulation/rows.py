@@ -9,7 +9,7 @@ from anabranch.comm.ledger import KINDS, Account
 from anabranch.simulation.stage import Stage
 from anabranch.simulation.sweep import FINISHED, Row
 from anabranch.strategies.parameter_server.transport import mean
-from anabranch.training.reading import read_record
+from anabranch.training.run_directory import read_record
 
 
 def timing_row(stage: Stage, accounts: Sequence[Account], tasks: Sequence[dict[str, Any]], outcome: str) -> Row:

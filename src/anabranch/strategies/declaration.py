@@ -96,8 +96,6 @@ class Capabilities:
         return self.kind(**options, **({"rule": rule} if self.ruled else {}))
 
 
-Entry = Capabilities
-
 _DECLARED: dict[type, Capabilities] = {}  # by exact class, because a subclass is another strategy
 
 

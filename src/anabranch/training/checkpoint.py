@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from torch import Tensor
 
@@ -22,12 +22,10 @@ from anabranch.comm.ledger import Account
 from anabranch.errors import CheckpointError
 from anabranch.models.state import ENCODED
 from anabranch.strategies import TaskState
+from anabranch.training.run_directory import RunDirectory, list_checkpoints
 from anabranch.utils.files import make_folder, storage_error, sync_folder, write_json
 from anabranch.utils.notices import notice
 from anabranch.utils.tensorfile import tensors_in, write_tensors
-
-if TYPE_CHECKING:
-    from anabranch.training.folder import RunFolder
 
 KEPT = 2  # the newest, and the one before it in case the newest is damaged
 FORMAT = 1
@@ -90,7 +88,7 @@ class CheckpointManager:
 
     def __init__(
         self,
-        folder: "RunFolder | None",
+        folder: RunDirectory | None,
         rank: int,
         get_model: Callable[[], dict[str, Tensor]],
         interval: float,
@@ -143,7 +141,7 @@ def _publish(partial: Path, final: Path) -> None:
         shutil.rmtree(final, ignore_errors=True)
         partial.rename(final)
         sync_folder(final.parent)
-        outdated = numbered(final.parent)[:-KEPT]
+        outdated = list_checkpoints(final.parent)[:-KEPT]
         # A run that gets more time continues from the first task that the time limit ended.
         cut = next((path for path in outdated if _read_progress(path)["running"].get(TIME_LIMIT)), None)
         for old in outdated:
@@ -174,7 +172,7 @@ def load_newest(folder: Path, rank: int) -> Checkpoint | None:
     Raises:
         CheckpointError: it is damaged.
     """
-    found = numbered(folder)
+    found = list_checkpoints(folder)
     if not found:
         return None
     newest = found[-1]
@@ -191,7 +189,7 @@ def load_newest(folder: Path, rank: int) -> Checkpoint | None:
 
 def find_time_limit_cut(folder: Path, limit: float) -> Path | None:
     """Return the oldest intact checkpoint at which the time limit of `limit` seconds ended a task, or None."""
-    for checkpoint in numbered(folder):
+    for checkpoint in list_checkpoints(folder):
         progress = _read_progress(checkpoint)
         task = progress["running"]
         if task.get("ended"):
@@ -209,7 +207,7 @@ def reopen_checkpoint(checkpoint: Path) -> None:
     Raises:
         StorageError: a later checkpoint cannot be deleted, or the state cannot be written.
     """
-    for later in reversed(numbered(checkpoint.parent)):
+    for later in reversed(list_checkpoints(checkpoint.parent)):
         if int(later.name) > int(checkpoint.name):
             try:
                 shutil.rmtree(later)
@@ -235,7 +233,7 @@ def set_aside_damaged(folder: Path) -> None:
     Raises:
         StorageError: it cannot be renamed.
     """
-    found = numbered(folder)[-KEPT:]
+    found = list_checkpoints(folder)[-KEPT:]
     if len(found) == KEPT and (damage := _damage(found[-1])) and not _damage(found[0]):
         aside = found[-1].with_suffix(".damaged")
         try:
@@ -262,20 +260,14 @@ def load_world(folder: Path) -> list[Account]:
     Raises:
         CheckpointError: it is damaged.
     """
-    found = numbered(folder)
+    found = list_checkpoints(folder)
     world = _state(found[-1])["progress"].get("world") if found else None
     return [Account(*account) for account in world or []]
 
 
 def newest(folder: Path) -> int:
     """The number of the newest complete checkpoint in `folder`; 0 where there is none."""
-    return max((int(path.name) for path in numbered(folder)), default=0)
-
-
-def numbered(folder: Path) -> list[Path]:
-    """The complete checkpoints in `folder`, oldest first."""
-    found = folder.glob("[0-9]*") if folder.is_dir() else []  # somebody's copy, such as "000007 old", is none of ours
-    return sorted(path for path in found if path.name.isdecimal() and path.is_dir())
+    return max((int(path.name) for path in list_checkpoints(folder)), default=0)
 
 
 def _write(path: Path, tensors: dict[str, Tensor]) -> str:

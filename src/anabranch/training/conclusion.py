@@ -8,17 +8,17 @@ from torch import nn
 from anabranch.models.state import ModuleState
 from anabranch.training.config.defaults import TRIAL
 from anabranch.training.evaluator import Evaluator
-from anabranch.training.folder import RunFolder
 from anabranch.training.gallery import write_gallery
 from anabranch.training.journal import RunJournal
 from anabranch.training.roofline import with_speeds, works
 from anabranch.training.run import ResolvedRun
+from anabranch.training.run_directory import RunDirectory
 from anabranch.training.summary import restore_finished, write_results
 
 
 def conclude_run(
     run: ResolvedRun,
-    folder: RunFolder | None,
+    folder: RunDirectory | None,
     model: nn.Module,
     network: nn.Module | None,
     journal: RunJournal,

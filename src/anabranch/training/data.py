@@ -12,9 +12,9 @@ from anabranch.errors import DataError, flag
 from anabranch.objectives.numerics import Numerics
 from anabranch.training.build import untried_model
 from anabranch.training.config.schema import Config
-from anabranch.training.folder import RunFolder
 from anabranch.training.input_types import id_finder
 from anabranch.training.progress import Display
+from anabranch.training.run_directory import RunDirectory
 from anabranch.utils.formatting import COLUMNS, wrapped
 
 
@@ -72,7 +72,7 @@ def tell_data(dataset: Dataset, display: Display) -> None:
             display.say(line)
 
 
-def same_data(dataset: Dataset, comm: Communicator, folder: RunFolder | None) -> Dataset:
+def same_data(dataset: Dataset, comm: Communicator, folder: RunDirectory | None) -> Dataset:
     """`dataset`, compared with what is noted in `folder`, and with rank 0's. Collective.
 
     A run that began under release 0.1.0 gets the data scaled as they were there.
@@ -93,14 +93,14 @@ def same_data(dataset: Dataset, comm: Communicator, folder: RunFolder | None) ->
     return same
 
 
-def check_noted(dataset: Dataset, folder: RunFolder) -> None:
+def check_noted(dataset: Dataset, folder: RunDirectory) -> None:
     """Refuse other data than those with which the run in `folder` began, if it did.
 
     Raises:
         DataError: says what tells them apart.
         CheckpointError: the note cannot be read.
     """
-    noted = folder.noted_data()
+    noted = folder.read_data_note()
     if noted is not None and (difference := _as_in(noted.sketch, dataset)[1]):
         raise DataError(
             f"{dataset.name} is not what the run in {folder.path} began with ({difference}): "
@@ -108,12 +108,12 @@ def check_noted(dataset: Dataset, folder: RunFolder) -> None:
         )
 
 
-def _noted(dataset: Dataset, folder: RunFolder) -> Sketch:
+def _noted(dataset: Dataset, folder: RunDirectory) -> Sketch:
     """The sketch with which the run in `folder` began; noted now, where it begins."""
     check_noted(dataset, folder)
-    noted = folder.noted_data()
+    noted = folder.read_data_note()
     if noted is None:
-        folder.note_data(noted := Note(_sketch(dataset), dataset.preparation))
+        folder.write_data_note(noted := Note(_sketch(dataset), dataset.preparation))
     return noted.sketch
 
 

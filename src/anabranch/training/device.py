@@ -15,8 +15,8 @@ from anabranch.objectives.feedforward import units_of
 from anabranch.objectives.numerics import Numerics
 from anabranch.training.config.schema import Arithmetic, Config
 from anabranch.training.config.tables import stored_config
-from anabranch.training.folder import RunFolder
 from anabranch.training.roofline import Products, median_seconds, step
+from anabranch.training.run_directory import RunDirectory
 from anabranch.utils import gpus
 from anabranch.utils.launch_info import local_rank
 from anabranch.utils.notices import notice
@@ -58,7 +58,7 @@ def with_device(config: Config, say: Callable[[str], None]) -> Config:
     return replace(config, training=training)
 
 
-def tell_moved(folder: RunFolder, config: Config) -> None:
+def tell_moved(folder: RunDirectory, config: Config) -> None:
     """A notice where the run in `folder` began on another device than it goes on."""
     began, now = stored_config(folder.config).training.device, config.training.device
     if began != now:

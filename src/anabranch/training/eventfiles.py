@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any
 
 from anabranch.errors import UsageError, flag
 from anabranch.training.callback import Callback, Epoch
-from anabranch.training.reading import read_record
 from anabranch.training.record import epoch_line
+from anabranch.training.run_directory import read_record
 from anabranch.utils.files import make_folder, storage_error
 
 if TYPE_CHECKING:

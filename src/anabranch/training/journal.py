@@ -258,7 +258,7 @@ class RunJournal(Silent):
         self._leads = True
         if folder := self._checkpoints.folder:
             with suppress(UsageError):  # if all ranks are in one process, it holds the lock already
-                self._folder_lock.enter_context(folder.held())
+                self._folder_lock.enter_context(folder.lock())
             if self._leader_recorder:
                 self._recorder = Recorder.from_state(folder.steps, self._leader_recorder)
                 self._checkpoints.continue_after_newest()

@@ -63,7 +63,7 @@ def find_member_runs(experiment: Path) -> list[RunDirectory]:
 
 def describe_run(run: RunDirectory) -> Entry:
     """Return the entry of one run. Damaged files give the state "damaged", not an exception."""
-    running = run.is_held()
+    running = run.is_locked()
     description: tuple[str, ...] = ()
     try:
         config = run.read_config_tables()

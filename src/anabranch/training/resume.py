@@ -129,7 +129,7 @@ def check_same_workers(directory: RunDirectory, config: Config) -> None:
 def recover_checkpoints(directory: RunDirectory) -> None:
     """Set aside a damaged newest checkpoint of an unfinished run, so that it resumes from the one before."""
     if not directory.summary.exists():
-        with directory.held():
+        with directory.lock():
             set_aside_damaged(directory.checkpoints)
 
 
@@ -146,7 +146,7 @@ def update_time_limit(directory: RunDirectory, seconds: float | None) -> None:
     if new == old:
         return
     cut = find_time_limit_cut(directory.checkpoints, old)
-    if cut is None and (summary := directory.finished_summary()):
+    if cut is None and (summary := directory.read_summary()):
         if new > old and any(task.get(TIME_LIMIT) for task in summary["tasks"]):
             notice(
                 f"The run in {directory.path} cannot continue: the checkpoint at its time limit is missing or damaged. "
@@ -155,7 +155,7 @@ def update_time_limit(directory: RunDirectory, seconds: float | None) -> None:
         return
     if cut and new < old:  # the stored limit must remain the one that made the cut
         return
-    with directory.held():
+    with directory.lock():
         if cut:
             directory.delete_results()
             reopen_checkpoint(cut)

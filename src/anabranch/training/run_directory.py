@@ -120,7 +120,7 @@ class RunDirectory:
         return self.path / "simulation.json"
 
     @property
-    def own(self) -> tuple[Path, ...]:
+    def own_paths(self) -> tuple[Path, ...]:
         """Every file and folder that a run can write. Commands on a finished run must not replace them."""
         files = (self.config, self.steps, self.summary, self.model, self.environment, self.data, self.cluster)
         return (*files, self.events, self.checkpoints, self.evaluation, self.pictures, self.report, self.simulation)
@@ -159,13 +159,13 @@ class RunDirectory:
             raise unreadable_error(self.config)
         return read_toml(self.config)
 
-    def finished_summary(self) -> dict[str, Any] | None:
+    def read_summary(self) -> dict[str, Any] | None:
         """Return the results, or None if the run has not finished."""
         remedy = "delete it to compute it anew."
         summary: dict[str, Any] | None = read_json(self.summary, remedy, keys=("tasks", "test_error", "seconds"))
         return summary
 
-    def noted_data(self) -> "Note | None":
+    def read_data_note(self) -> "Note | None":
         """Return the fingerprint and preprocessing of the data, or None if the run has not stored them."""
         from anabranch.data import Note
 
@@ -229,7 +229,7 @@ class RunDirectory:
 
         write_text(self.config, tomli_w.dumps(tables(config)))
 
-    def note_data(self, note: "Note") -> None:
+    def write_data_note(self, note: "Note") -> None:
         """Store the fingerprint and preprocessing of the data."""
         write_text(self.data, note.as_json())
 
@@ -247,12 +247,12 @@ class RunDirectory:
 
     def _clear(self) -> None:
         # The cluster description is kept because the new run may read it.
-        existing = [path for path in self.own if path.exists() and path != self.cluster]
+        existing = [path for path in self.own_paths if path.exists() and path != self.cluster]
         if not existing:
             return
         if not (self.config.exists() and self.environment.exists()):
             raise UsageError(f"{existing[0]} is not of a run, and is not overwritten: choose another {flag('out')}.")
-        with self.held():
+        with self.lock():
             for path in reversed(existing):
                 if path.is_dir() and not path.is_symlink():
                     shutil.rmtree(path)
@@ -279,7 +279,7 @@ class RunDirectory:
     # Locking
 
     @contextmanager
-    def held(self) -> Iterator[None]:
+    def lock(self) -> Iterator[None]:
         """Hold the exclusive training lock. The operating system releases it if this process dies."""
         with self.config.open("r+b") as file:
             try:
@@ -307,36 +307,10 @@ class RunDirectory:
                 acquired = False if isinstance(error, BlockingIOError) else None
             yield acquired
 
-    def is_held(self) -> bool:
+    def is_locked(self) -> bool:
         """Return whether a process is training here."""
         with self.try_shared_lock() as acquired:
             return acquired is False
-
-    # Deprecated: call the functions in `resume.py`.
-
-    def check_same(self, config: "Config") -> None:
-        """Call `check_same_settings`."""
-        from anabranch.training.resume import check_same_settings
-
-        check_same_settings(self, config)
-
-    def check_workers(self, config: "Config") -> None:
-        """Call `check_same_workers`."""
-        from anabranch.training.resume import check_same_workers
-
-        check_same_workers(self, config)
-
-    def recover(self) -> None:
-        """Call `recover_checkpoints`."""
-        from anabranch.training.resume import recover_checkpoints
-
-        recover_checkpoints(self)
-
-    def update_time_limit(self, seconds: float | None) -> None:
-        """Call `update_time_limit`."""
-        from anabranch.training.resume import update_time_limit
-
-        update_time_limit(self, seconds)
 
 
 def default_run_path(config: "Config") -> Path:

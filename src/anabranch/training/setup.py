@@ -9,15 +9,18 @@ from typing import TypeVar, cast
 from anabranch.comm.base import Communicator
 from anabranch.comm.tensors import gather_all, share_text
 from anabranch.training.config.schema import Config
-from anabranch.training.device import measured_rates
-from anabranch.training.folder import RunFolder
+from anabranch.training.device import measured_rates, tell_moved
 from anabranch.training.progress import Display
+from anabranch.training.resume import recover_checkpoints, update_time_limit
 from anabranch.training.run import ResolvedRun
+from anabranch.training.run_directory import RunDirectory, claim_run_path
 from anabranch.training.world import agreed, check_same_options, check_shared, with_server
 from anabranch.utils.cores import using_threads
 from anabranch.utils.environment import processor
+from anabranch.utils.launch import tell_folder
+from anabranch.utils.signals import how_to_stop
 
-Folder = TypeVar("Folder", bound=RunFolder | None)
+Folder = TypeVar("Folder", bound=RunDirectory | None)
 
 
 def set_up(
@@ -46,7 +49,7 @@ def set_up(
 
     def with_folder(run: ResolvedRun) -> tuple[ResolvedRun, Folder]:
         if (folder := folder_of(run)) is not None:
-            folder.update_time_limit(run.config.run.max_seconds)
+            update_time_limit(folder, run.config.run.max_seconds)
         return run, folder
 
     if comm is None:
@@ -65,7 +68,7 @@ def set_up(
     if path is not None:
         check_shared(Path(path), comm)
     run = agreed(comm, lambda: ready[0] if ready else resolved(config.changed(**decided)), expected_error)
-    return run, cast(Folder, None if path is None else RunFolder(Path(path)))
+    return run, cast(Folder, None if path is None else RunDirectory(Path(path)))
 
 
 def share_products(comm: Communicator, products: str) -> str:
@@ -95,7 +98,21 @@ def _with_common_dtype(config: Config, comm: Communicator, display: Display) -> 
     return config.changed(dtype="float32")
 
 
-def _decisions(run: ResolvedRun, folder: RunFolder | None) -> tuple[dict[str, str], str | None]:
+def _decisions(run: ResolvedRun, folder: RunDirectory | None) -> tuple[dict[str, str], str | None]:
     """What was measured or found on the first rank's machine, and where the run's folder is."""
     decided = {name: run.config[name] for name in ("dtype", "device", "products")}
     return decided, None if folder is None else str(folder.path)
+
+
+def open_run_directory(run: ResolvedRun, display: Display, *, resume: bool, overwrite: bool = False) -> RunDirectory:
+    """Create or reopen the directory of `run`, and tell the launcher and the user about it."""
+    folder = RunDirectory(Path(run.config.run.out or claim_run_path(run.config)))
+    if resume:
+        tell_moved(folder, run.config)
+        recover_checkpoints(folder)
+    else:
+        folder.create(run.config, overwrite=overwrite)
+    tell_folder(folder.path)
+    if stopping := how_to_stop():
+        display.say(stopping)
+    return folder

@@ -17,14 +17,13 @@ from anabranch.models.state import load_state_tensors, state_tensors
 from anabranch.strategies import Hosting
 from anabranch.strategies.parameter_server.quorum import LEFT_OUT
 from anabranch.training.config.schema import Config
-from anabranch.training.folder import RunFolder
-from anabranch.utils.files import write_json
+from anabranch.training.run_directory import RunDirectory
 from anabranch.utils.formatting import COLUMNS, counted, likelihood_lines, quoted, regression_text, wrapped
 from anabranch.utils.tensorfile import tensors_from, write_tensors
 
 
 def write_results(
-    folder: RunFolder | None,
+    folder: RunDirectory | None,
     config: Config,
     hosting: Hosting | None,
     model: nn.Module,
@@ -98,12 +97,12 @@ def write_results(
     if metrics:
         summary["metrics"] = metrics
     if folder:
-        write_json(folder.summary, summary)
+        folder.write_summary(summary)
     return summary
 
 
 def restore_finished(
-    folder: RunFolder, model: nn.Module, network: nn.Module | None, tasks: list[dict[str, Any]]
+    folder: RunDirectory, model: nn.Module, network: nn.Module | None, tasks: list[dict[str, Any]]
 ) -> None:
     """Load the stored model if the run had already finished with these `tasks`.
 
@@ -138,7 +137,7 @@ def weights_sha256(tensors: dict[str, Tensor]) -> str:
     return digest.hexdigest()
 
 
-def sentences(summary: dict[str, Any], folder: RunFolder) -> list[str]:
+def sentences(summary: dict[str, Any], folder: RunDirectory) -> list[str]:
     """What a person wants to know at the end."""
     lines = []
     for task in summary["tasks"]:

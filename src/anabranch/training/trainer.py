@@ -23,6 +23,7 @@ from anabranch.objectives.evaluation.classification import AgainstGuessing, loss
 from anabranch.objectives.sharing import share_state
 from anabranch.strategies import Hosting, Shard, Strategy
 from anabranch.strategies.admm_parts import memory
+from anabranch.strategies.declaration import capabilities_of
 from anabranch.strategies.parameter_server.meeting import together
 from anabranch.strategies.task_state import OBJECTIVE
 from anabranch.training.backend import Backend, ProcessBackend
@@ -37,7 +38,6 @@ from anabranch.training.data_servers import Prefetcher, examples, prefetched, wi
 from anabranch.training.divided import Divided
 from anabranch.training.evaluator import EpochEvaluation, Evaluator
 from anabranch.training.eventfiles import EventFiles
-from anabranch.training.folder import RunFolder
 from anabranch.training.journal import RunJournal
 from anabranch.training.placed import placed
 from anabranch.training.plans import FINE_TUNING, TRAINING, Phase, taking_part
@@ -45,6 +45,7 @@ from anabranch.training.pretrain import LikelihoodWatch, pretrain
 from anabranch.training.progress import Display
 from anabranch.training.replica import ModelReplica, Undivided
 from anabranch.training.run import ResolvedRun, living, on_first, serving
+from anabranch.training.run_directory import RunDirectory
 from anabranch.training.summary import describe_ranks
 from anabranch.training.supervise import Supervision, supervise
 from anabranch.training.trackers import TimeLimit, Tracker
@@ -71,7 +72,7 @@ class Trainer:
 
     run: ResolvedRun
     backend: Backend = field(default_factory=Backend)
-    folder: RunFolder | None = None
+    folder: RunDirectory | None = None
     display: Display = field(default_factory=Display)
     callbacks: Sequence[Callback] = ()
     test_each_epoch: bool = False
@@ -104,7 +105,7 @@ class Trainer:
         return trainer._start_ranks()
 
     def _start_ranks(self) -> dict[str, Any]:
-        with self.folder.held() if self.folder and self.backend.leads else nullcontext(), closing(self.display):
+        with self.folder.lock() if self.folder and self.backend.leads else nullcontext(), closing(self.display):
             summaries = self.backend.run(self._start_rank, self.run.ranks, self.run.threads)
         if self.backend.comm:
             return summaries[0] or {}
@@ -359,6 +360,6 @@ def _paused_fraction(strategy: Strategy, comm: Communicator) -> float:
     Synchronous workers all wait for it, and so do those of dedicated servers. With one-sided windows, the others
     continue.
     """
-    hosting = getattr(strategy, "hosting", None)
+    hosting = capabilities_of(strategy).hosting
     others_continue = isinstance(hosting, Hosting) and hosting.kind != "ranks" and virtual_time(comm) is None
     return 1 / comm.size if others_continue else 1.0

@@ -6,7 +6,6 @@ from typing import Any
 
 import pytest
 
-from anabranch.cli.options import SimulateArguments, as_config, parse
 from anabranch.errors import UsageError
 from anabranch.experiments.comparison.terms import (
     ALONE,
@@ -18,6 +17,7 @@ from anabranch.experiments.comparison.terms import (
     shared_words,
     tuning_cell,
 )
+from anabranch.training.config.arguments import SimulateArguments, as_config, parse
 from anabranch.training.config.schema import Config
 from anabranch.training.config.tables import updated
 

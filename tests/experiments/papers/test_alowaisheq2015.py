@@ -2,11 +2,11 @@
 
 import pytest
 
-from anabranch.cli.options import Arguments, SimulateArguments, parse
 from anabranch.cli.simulate import take_counts
 from anabranch.experiments.cell import Cell, Outcome
 from anabranch.experiments.paper import Scope
 from anabranch.experiments.papers.alowaisheq2015 import EPOCHS, Alowaisheq2015
+from anabranch.training.config.arguments import Arguments, SimulateArguments, parse
 
 
 @pytest.mark.parametrize("quick", [False, True])

@@ -2,11 +2,11 @@
 
 import pytest
 
-from anabranch.cli.options import SimulateArguments, parse
 from anabranch.cli.simulate import take_counts
 from anabranch.experiments.cell import Cell, Outcome
 from anabranch.experiments.paper import Scope
 from anabranch.experiments.papers.chilimbi2014 import EPOCHS, MACHINES, SERVERS, WORKERS, Chilimbi2014
+from anabranch.training.config.arguments import SimulateArguments, parse
 
 PAPER = Chilimbi2014()
 

@@ -3,12 +3,12 @@
 import pytest
 import shared_networks
 
-from anabranch.cli.options import SimulateArguments, parse
 from anabranch.cli.simulate import take_counts
 from anabranch.experiments.cell import Cell, Outcome
 from anabranch.experiments.paper import Scope
 from anabranch.experiments.papers.coates2013 import RANKS, TRAINED, Coates2013, trained
 from anabranch.simulation.cluster import load_cluster
+from anabranch.training.config.arguments import SimulateArguments, parse
 
 
 def test_the_quick_form_is_part_of_the_full_one() -> None:

@@ -6,7 +6,6 @@ import pytest
 import shared_networks
 import torch
 
-from anabranch.cli.options import SimulateArguments, parse
 from anabranch.cli.simulate import take_counts
 from anabranch.experiments.cell import Cell, Outcome
 from anabranch.experiments.paper import Scope
@@ -14,6 +13,7 @@ from anabranch.experiments.papers.dean2012 import warm_start
 from anabranch.experiments.papers.dean2012.experiment import ADAGRAD, METHODS, ORDER, SANDBLASTER, TARGET, Dean2012, run
 from anabranch.experiments.papers.dean2012.model_parallelism import SHARED
 from anabranch.simulation.cluster import load_cluster
+from anabranch.training.config.arguments import SimulateArguments, parse
 
 NEVER = "sandblaster-l-bfgs-16"
 

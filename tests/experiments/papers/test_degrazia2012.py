@@ -6,7 +6,6 @@ from typing import Any
 
 import pytest
 
-from anabranch.cli.options import Arguments, SimulateArguments, as_config, parse
 from anabranch.experiments.catalogue import PAPERS
 from anabranch.experiments.cell import Cell, Outcome
 from anabranch.experiments.findings import Comparison, Findings, markdown
@@ -14,6 +13,7 @@ from anabranch.experiments.paper import Scope
 from anabranch.experiments.papers.degrazia2012.cells import LAYERS, exponent
 from anabranch.experiments.papers.degrazia2012.experiment import FULL, QUICK
 from anabranch.experiments.results import draw_picture
+from anabranch.training.config.arguments import Arguments, SimulateArguments, as_config, parse
 from anabranch.training.config.schema import Config
 
 PAPER = PAPERS["degrazia2012"]

@@ -3,11 +3,11 @@
 import pytest
 from torch import nn
 
-from anabranch.cli.options import SimulateArguments, parse
 from anabranch.cli.simulate import take_counts
 from anabranch.experiments.cell import Cell, Outcome
 from anabranch.experiments.paper import Scope
 from anabranch.experiments.papers.dziwulski2016 import MORE, ROUNDS, Dziwulski2016, half_at_random
+from anabranch.training.config.arguments import SimulateArguments, parse
 
 PAPER = Dziwulski2016()
 

@@ -5,7 +5,6 @@ from pathlib import Path
 
 import pytest
 
-from anabranch.cli.options import Arguments, SimulateArguments, as_config, parse
 from anabranch.cli.simulate import take_counts
 from anabranch.experiments.cell import Cell, Outcome
 from anabranch.experiments.findings import Comparison, Findings, markdown
@@ -15,6 +14,7 @@ from anabranch.experiments.papers.ma2014.runs import MA, NODES, OTHERS, TASKS, l
 from anabranch.experiments.results import draw_picture
 from anabranch.simulation.cluster import load_cluster
 from anabranch.strategies import CATALOGUE
+from anabranch.training.config.arguments import Arguments, SimulateArguments, as_config, parse
 from anabranch.training.config.settled import settled
 
 NEVER = "fetch-put-drawn-32-on-16"

@@ -2,12 +2,12 @@
 
 import pytest
 
-from anabranch.cli.options import Arguments, parse
 from anabranch.experiments.cell import Outcome
 from anabranch.experiments.findings import Known, answer
 from anabranch.experiments.paper import Scope
 from anabranch.experiments.papers.melchior2016 import PYDEEP, Melchior2016
 from anabranch.experiments.report.reproduction import REPRODUCED, judged
+from anabranch.training.config.arguments import Arguments, parse
 
 PAPER = Melchior2016()
 

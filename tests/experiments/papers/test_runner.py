@@ -20,7 +20,7 @@ from anabranch.errors import AnabranchError, CheckpointError, Interrupted, Usage
 from anabranch.experiments import runner as runner_module
 from anabranch.experiments.cell import Cell, Outcome, conclude
 from anabranch.experiments.runner import Course, in_words
-from anabranch.training.folder import RunFolder
+from anabranch.training.run_directory import RunDirectory
 from anabranch.utils.signals import StopFlag
 
 
@@ -95,16 +95,16 @@ def test_a_cell_whose_last_process_goes_on_is_waited_for(tmp_path: Path, finishe
     shutil.copytree(finished.folder / "other", tmp_path / "other")
     (tmp_path / "other/result.json").unlink()
     run, said = runner(tmp_path)
-    left = RunFolder(tmp_path / "other/run")
+    left = RunDirectory(tmp_path / "other/run")
     held = threading.Event()
 
     def go_on_for_a_while() -> None:
-        with left.held():
+        with left.lock():
             held.set()
             while "waiting" not in said.getvalue():
                 time.sleep(0.02)
 
-    assert not left.is_held()
+    assert not left.is_locked()
     threading.Thread(target=go_on_for_a_while, daemon=True).start()
     assert held.wait(60)
     (cell,) = (cell for cell in cells() if cell.name == "other")

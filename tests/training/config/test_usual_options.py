@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from anabranch.cli.options import Arguments, as_config, parse
+from anabranch.training.config.arguments import Arguments, as_config, parse
 from anabranch.training.config.schema import Config
 from anabranch.training.config.tables import with_usual
 

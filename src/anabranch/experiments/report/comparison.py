@@ -7,9 +7,10 @@ from statistics import mean, stdev
 from anabranch.experiments.report.charts import lines, named_bars, render_chart
 from anabranch.experiments.report.learning import epoch_axis
 from anabranch.experiments.report.page import Chart, Page, Section, Table, Tile
-from anabranch.experiments.report.records import Json, read_json
+from anabranch.experiments.report.records import Json
 from anabranch.experiments.report.sections import environment_table, pairs
 from anabranch.training.measure import Measure, measure_of
+from anabranch.training.run_directory import read_json
 from anabranch.utils.charts import Axis, ChartSpec, Series, thin_log_ticks
 from anabranch.utils.formatting import counted
 

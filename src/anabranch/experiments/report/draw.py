@@ -19,12 +19,13 @@ from anabranch.errors import UsageError
 from anabranch.experiments.report.charts import THEMES, apply_page_styles
 from anabranch.experiments.report.comparison import comparison_page, is_comparison
 from anabranch.experiments.report.page import Chart, Finding, Page, Picture, Table, Tags, meanings, paints
-from anabranch.experiments.report.records import is_run, read_run
+from anabranch.experiments.report.records import read_run
 from anabranch.experiments.report.reproduction import is_reproduction, read_results, reproduction_page
 from anabranch.experiments.report.run import run_page
 from anabranch.experiments.report.several import read_runs, several_page
 from anabranch.experiments.report.sharing import is_sharing, sharing_page
 from anabranch.experiments.report.simulation import is_simulation, read_sweep, simulation_page
+from anabranch.training.run_directory import RunDirectory
 from anabranch.utils.files import write_text
 from anabranch.utils.formatting import visible
 
@@ -44,7 +45,7 @@ def draw_several(folders: Sequence[Path], out: Path) -> Path:
 
 def page_of(folder: Path) -> Page:
     """Build the page of the run, simulation, split, reproduction or comparison in `folder`."""
-    if is_run(folder):
+    if RunDirectory(folder).is_run():
         return run_page(read_run(folder))
     if is_simulation(folder):
         return simulation_page(read_sweep(folder))

@@ -9,9 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 from safetensors import SafetensorError, safe_open
 
-from anabranch.training.run_directory import RunDirectory, unreadable_error
-from anabranch.training.run_directory import read_json as read_json
-from anabranch.training.run_directory import read_toml as read_toml
+from anabranch.training.run_directory import RunDirectory, read_json, unreadable_error
 
 Json = dict[str, Any]
 BINS = 100  # points of a curve of steps
@@ -73,11 +71,6 @@ def held_out(runs: Sequence[Run]) -> str:
     """The part of the data on which runs were measured: "test", "validation", or "held-out" where they differ."""
     parts = {run.held_out for run in runs}
     return parts.pop() if len(parts) == 1 else "held-out"
-
-
-def is_run(folder: Path) -> bool:
-    """Call `RunDirectory.is_run`."""
-    return RunDirectory(folder).is_run()
 
 
 def read_run(folder: Path, name: str = "", *, steps: bool = True) -> Run:

@@ -8,8 +8,9 @@ from pathlib import Path
 from anabranch.experiments.findings import chart_from_json
 from anabranch.experiments.report.charts import render_chart
 from anabranch.experiments.report.page import Chart, Finding, Page, Section, Table, Tile
-from anabranch.experiments.report.records import Json, read_json
+from anabranch.experiments.report.records import Json
 from anabranch.experiments.report.sections import environment_table
+from anabranch.training.run_directory import read_json
 from anabranch.utils.charts import data_ticks, format_value
 from anabranch.utils.formatting import counted, seconds_text
 

@@ -8,9 +8,10 @@ from anabranch.errors import UsageError
 from anabranch.experiments.report.charts import named_bars
 from anabranch.experiments.report.learning import error_axis, learning_section, short, time_charts
 from anabranch.experiments.report.page import Chart, Page, Section, Table, Tile
-from anabranch.experiments.report.records import Run, held_out, is_run, read_run
+from anabranch.experiments.report.records import Run, held_out, read_run
 from anabranch.experiments.report.sections import staleness_charts, written
 from anabranch.experiments.report.simulation import is_simulation
+from anabranch.training.run_directory import RunDirectory
 from anabranch.utils.charts import Axis, Series, format_value
 from anabranch.utils.formatting import counted, seconds_text
 
@@ -26,8 +27,8 @@ def read_runs(folders: Sequence[Path]) -> list[Run]:
     """
     found: list[Path] = []
     for folder in dict.fromkeys(folder.resolve() for folder in folders):
-        inner = sorted(path.parent for path in folder.glob("workers-*/config.toml"))
-        if is_run(folder):
+        inner = [run.path for run in RunDirectory.find_in_sweep(folder)]
+        if RunDirectory(folder).is_run():
             found.append(folder)
         elif is_simulation(folder) and inner:
             found += sorted(inner, key=lambda path: int(path.name.partition("-")[2]))

@@ -6,9 +6,9 @@ from pathlib import Path
 
 from anabranch.experiments.report.charts import lines, named_bars
 from anabranch.experiments.report.page import GREEN, VIOLET, Chart, Page, Picture, Section, Table, Tile
-from anabranch.experiments.report.records import Json, read_json, read_toml
+from anabranch.experiments.report.records import Json
 from anabranch.experiments.report.simulation import cluster_section, drawn, time_line
-from anabranch.training.reading import damaged
+from anabranch.training.run_directory import read_json, read_toml, unreadable_error
 from anabranch.utils.charts import Axis, Series, format_value
 from anabranch.utils.formatting import counted, seconds_text
 
@@ -34,7 +34,7 @@ def sharing_page(folder: Path) -> Page:
         lede = f"{content['model']} on {processes} of {cluster.get('name', 'a cluster')}, {examples}, in virtual time."
         sections = [ways_section(content), ranks_section(content["ranks"]), pictures_section(folder, content)]
     except (KeyError, TypeError) as error:
-        raise damaged(folder / SHARES) from error
+        raise unreadable_error(folder / SHARES) from error
     found = (*sections, cluster_section(cluster))
     title = f"{headline} · {folder.resolve().name}"
     return Page("Sharing", title, headline, lede, tiles(best), tuple(section for section in found if section))

@@ -10,10 +10,11 @@ from PIL import Image
 from anabranch.experiments.report.charts import render_chart
 from anabranch.experiments.report.learning import epoch_charts, test_error_charts, time_charts
 from anabranch.experiments.report.page import BLUE, VERMILLION, YELLOW, Chart, Page, Picture, Section, Table, Tile
-from anabranch.experiments.report.records import Json, Run, held_out, read_json, read_run, read_toml
+from anabranch.experiments.report.records import Json, Run, held_out, read_run
 from anabranch.experiments.report.sections import pairs, setup_section, staleness_charts
 from anabranch.simulation import charts
 from anabranch.simulation.sweep import FINISHED, Row, base_workers, captions, place, relative
+from anabranch.training.run_directory import read_json, read_toml
 from anabranch.utils.charts import format_value
 from anabranch.utils.formatting import counted, digits, seconds_text
 

@@ -38,10 +38,9 @@ from anabranch.simulation.calibration.compute import (
 from anabranch.simulation.calibration.fit import Row
 from anabranch.simulation.cluster import Link, Measured
 from anabranch.simulation.cluster.collectives import interpolate
-from anabranch.simulation.cluster.tables import build
-from anabranch.simulation.cluster.tables import tables as nested
 from anabranch.utils.cores import get_affinity
 from anabranch.utils.files import write_json
+from anabranch.utils.toml import dump_dataclass, load_dataclass
 
 K = TypeVar("K")
 
@@ -78,7 +77,7 @@ class Measurements:
         Raises:
             StorageError: the place is not writable.
         """
-        write_json(path, nested(self))
+        write_json(path, dump_dataclass(self))
 
     @classmethod
     def read(cls, path: Path) -> "Measurements":
@@ -88,7 +87,7 @@ class Measurements:
             AnabranchError: the file is not there, though those who were to write it ended well.
         """
         try:
-            return build(cls, json.loads(path.read_text(encoding="utf-8")), str(path))
+            return load_dataclass(cls, json.loads(path.read_text(encoding="utf-8")), str(path))
         except OSError as error:
             raise AnabranchError(f"the ranks have left no measurements in {path}: {error.strerror}.") from error
 

@@ -12,9 +12,9 @@ from anabranch.simulation.calibration.fit import FittedSpeed
 from anabranch.simulation.calibration.measurements import Measurements
 from anabranch.simulation.cluster import AugmentationSpeed, Cluster, Link, Network, Nodes, augmentation_seconds
 from anabranch.simulation.cluster.collectives import interpolate
-from anabranch.simulation.cluster.tables import tables
 from anabranch.simulation.cluster.toml import from_tables
 from anabranch.utils.formatting import quoted
+from anabranch.utils.toml import dump_dataclass
 
 
 @dataclass(frozen=True)
@@ -54,7 +54,7 @@ def cluster(name: str, about: str, computing: Computing, found: Sequence[Measure
     measured = tuple(table for each in found for table in each.measured)
     speeds, augmentation = computing.fit.speeds, computing.augmentation
     whole = Cluster(name, nodes, network, speeds, about, measured=measured, augmentation=augmentation)
-    return from_tables(rounded(tables(whole)), name)
+    return from_tables(rounded(dump_dataclass(whole)), name)
 
 
 def _beside(call: float, link: Link) -> Link:

@@ -39,7 +39,7 @@ from dataclasses import dataclass, field
 
 from anabranch.data.behavior import CURRENT, Behavior
 from anabranch.optim import RuleName
-from anabranch.strategies.declaration import SIGNED_RULE, Entry
+from anabranch.strategies.declaration import SIGNED_RULE, Capabilities
 from anabranch.utils.formatting import counted
 from anabranch.utils.notices import notice
 
@@ -86,7 +86,7 @@ class StepRules:
         small_module: whether it is a user's module with fewer than `SMALL_MODULE` parameters.
     """
 
-    entry: Entry
+    entry: Capabilities
     workers: int
     examples: int
     offset: float = 0.0
@@ -174,7 +174,7 @@ class StepRules:
 
     def _every(self) -> int | None:
         """Steps between two meetings, where the strategy's own default would be too many; None where it will do."""
-        usual = getattr(self.entry.kind, "every", None)  # a field's default is the class's, too
+        usual = self.entry.defaults.get("every")
         if not isinstance(usual, int):
             return None
         epoch = -(-self.examples // self.workers // self.batch())
@@ -241,7 +241,7 @@ def _batch(share: int, least: int) -> int:
     return max(min(USUAL_BATCH, max(share // USUAL_STEPS, min(least, share // LEAST_STEPS))), min(2, share), 1)
 
 
-def tell_idle(examples: int, workers: int, entry: Entry) -> None:
+def tell_idle(examples: int, workers: int, entry: Capabilities) -> None:
     """A notice if fewer of the `workers` that share the `examples` would learn as much."""
     if examples < TRIAL:
         return

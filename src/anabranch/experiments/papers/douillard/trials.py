@@ -22,6 +22,7 @@ from anabranch.simulation.cluster import Cluster, Failure, Link, NetworkCosts, P
 from anabranch.simulation.cost_wrappers import Charged, Uncomputed
 from anabranch.simulation.timing import Lengths
 from anabranch.strategies import FixedEpochs, Shard, Task, strategy
+from anabranch.strategies.declaration import capabilities_of
 from anabranch.utils.files import make_folder, write_json
 
 BYTES = 256
@@ -192,7 +193,7 @@ def _timed(
 ) -> tuple[SimulatedWorld, list[list[float]]]:
     """The world in which the strategy has run without the mathematics, and when each worker's steps ended."""
     chosen = strategy(name, DEFAULT_RULE, options)
-    servers = int(hasattr(chosen, "hosting"))
+    servers = int(capabilities_of(chosen).asynchronous)
     places = Placement(sites.nodes, servers + workers, 1)
 
     def program(comm: SimulatedCommunicator) -> list[float]:

@@ -17,13 +17,13 @@ import numpy as np
 from rich.console import Console
 from typeguard import TypeCheckError, check_type
 
-from anabranch.cli.compare_options import STRATEGIES, WORKERS, CompareArguments, default_config
-from anabranch.cli.compare_runner import TERMS, run_comparison, time_comparison
-from anabranch.cli.options import parse
-from anabranch.cli.pages import write_page
 from anabranch.errors import AnabranchError, Interrupted, UsageError, unknown_name
 from anabranch.experiments.comparison.given import as_options
+from anabranch.experiments.comparison.options import STRATEGIES, WORKERS, CompareArguments, default_config
 from anabranch.experiments.comparison.result import Comparison, of_study
+from anabranch.experiments.comparison.runner import TERMS, run_comparison, time_comparison
+from anabranch.experiments.output import write_page
+from anabranch.training.config.arguments import parse
 from anabranch.training.config.schema import GROUP_OF, Config
 from anabranch.utils.output import say
 from anabranch.utils.torch_modes import with_default_modes

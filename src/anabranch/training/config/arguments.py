@@ -13,7 +13,8 @@ from anabranch.errors import UsageError
 from anabranch.training.config.schema import Config
 from anabranch.training.config.settled import with_scale
 from anabranch.training.config.tables import PRESETS, preset, read_toml, updated, with_usual
-from anabranch.training.folder import RunFolder, saved_config
+from anabranch.training.resume import load_run_config
+from anabranch.training.run_directory import RunDirectory
 from anabranch.utils.launch_info import own_rank
 
 
@@ -108,8 +109,8 @@ def _starting_point(arguments: Sequence[str], usual: Config) -> Config:
 
 def _said(known: argparse.Namespace, config: Config) -> Config:
     """`config`, changed by the sources that are `known`."""
-    if known.resume is not None and (folder := RunFolder(Path(known.resume))).config.is_file():
-        config = saved_config(folder)  # without a run there, the command says so
+    if known.resume is not None and (folder := RunDirectory(Path(known.resume))).config.is_file():
+        config = load_run_config(folder)  # without a run there, the command says so
     if known.preset is not None:
         preset(known.preset)  # refuses an unknown name
         config = updated(config, PRESETS[known.preset], f"preset {known.preset}")

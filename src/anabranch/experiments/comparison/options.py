@@ -7,7 +7,6 @@ from typing import Annotated
 
 import tyro
 
-from anabranch.cli.options import Arguments, SimulateArguments, as_config, parse
 from anabranch.errors import UsageError, unknown_name
 from anabranch.experiments.cell import Cell
 from anabranch.experiments.comparison.terms import (
@@ -15,6 +14,7 @@ from anabranch.experiments.comparison.terms import (
     Equal,
     check_own,
 )
+from anabranch.training.config.arguments import Arguments, SimulateArguments, as_config, parse
 from anabranch.training.config.schema import GROUP_OF, Config
 from anabranch.utils.launch import find_mpirun
 from anabranch.utils.launch_info import started_ranks

@@ -10,19 +10,16 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-from anabranch.cli.compare_options import (
+from anabranch.data import TODAY, Dataset
+from anabranch.errors import Interrupted, UsageError
+from anabranch.experiments.cell import Cell, Outcome, finished
+from anabranch.experiments.comparison.options import (
     CompareArguments,
     check_options,
     check_timing_options,
     parse_cell_config,
     with_likelihood_ranking,
 )
-from anabranch.cli.options import as_config
-from anabranch.cli.pages import text_table
-from anabranch.cli.study import time_alone
-from anabranch.data import TODAY, Dataset
-from anabranch.errors import Interrupted, UsageError
-from anabranch.experiments.cell import Cell, Outcome, finished
 from anabranch.experiments.comparison.result import Comparison, by_time
 from anabranch.experiments.comparison.study import Study, compare
 from anabranch.experiments.comparison.tables import Sheet, so_far
@@ -34,12 +31,14 @@ from anabranch.experiments.comparison.terms import (
     tuning_cell,
 )
 from anabranch.experiments.comparison.writing import write
+from anabranch.experiments.output import text_table
 from anabranch.experiments.runner import Course, Pace, Runner
 from anabranch.simulation.cluster import load_cluster
-from anabranch.simulation.cluster.tables import tables
 from anabranch.simulation.cluster.toml import from_tables, is_same
+from anabranch.simulation.runner import time_alone
 from anabranch.simulation.stage import make_stage, unpriced
 from anabranch.simulation.sweep import Row, unused_network
+from anabranch.training.config.arguments import as_config
 from anabranch.training.config.checks import check_before_launch
 from anabranch.training.config.schema import Config, RunOptions
 from anabranch.training.config.tables import updated
@@ -54,6 +53,7 @@ from anabranch.utils.cores import cores
 from anabranch.utils.files import make_folder, write_json
 from anabranch.utils.formatting import counted, quoted
 from anabranch.utils.signals import StopFlag
+from anabranch.utils.toml import dump_dataclass
 
 TERMS = "terms.json"
 
@@ -156,7 +156,7 @@ def _make_terms(options: CompareArguments, folder: Path | None) -> tuple[Terms, 
         seeds=options.seeds,
         equal=options.equal,
         finetuning=config.finetuning.finetune_epochs if config.model.description.kind == "dbn" else None,
-        cluster={} if world == "mpi" else tables(load_cluster(options.cluster)),
+        cluster={} if world == "mpi" else dump_dataclass(load_cluster(options.cluster)),
         rules=config.run.rules,
         steps=config.training.steps,
     )
@@ -216,7 +216,7 @@ def _find_moved_data(before: Sequence[str], now: Sequence[str], folder: Path) ->
         return None
     run = RunDirectory(note_path.parent)
     config = updated(run.read_config(), {"data": {"data": there}}, str(run.config))
-    check_noted(load_data(config, Silence(), run.noted_data()), run)
+    check_noted(load_data(config, Silence(), run.read_data_note()), run)
     return there
 
 
