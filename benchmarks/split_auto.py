@@ -26,7 +26,7 @@ from anabranch.simulation.stage import ClusterBackend, make_stage
 from anabranch.simulation.timing import TimingTrainer
 from anabranch.training.config.parallel import ParallelOptions
 from anabranch.training.config.schema import Config, ModelOptions, TrainingOptions
-from anabranch.training.progress import Silence
+from anabranch.training.progress import Display
 from anabranch.training.resolve import resolve
 from harness import report
 
@@ -110,7 +110,7 @@ def update_seconds(network: str, job: Job, way: Way) -> float:
         training=TrainingOptions(epochs=2, batch_size=job.examples(way.replicas)),
     )
     outputs = int(network.rpartition("-")[2])
-    run = resolve(config, dataset(job.width, outputs, STEPS * job.batch), 1, Silence())
+    run = resolve(config, dataset(job.width, outputs, STEPS * job.batch), 1)
     stage = make_stage(run, job.cluster, job.per_node)
     clock = Clock()
     TimingTrainer(run, backend=ClusterBackend(stage), display=clock).train()
@@ -118,7 +118,7 @@ def update_seconds(network: str, job: Job, way: Way) -> float:
     return (second - first) / STEPS
 
 
-class Clock(Silence):
+class Clock(Display):
     """Notes at which virtual second each epoch ends."""
 
     def __init__(self) -> None:

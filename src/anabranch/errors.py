@@ -74,7 +74,6 @@ class DivergedError(AnabranchError):
     """The loss or the weights are no longer finite."""
 
     remedy = "use a lower learning rate"
-    """In every such sentence: by it one who reads a run's last words knows this end from others."""
 
 
 class CommunicationError(AnabranchError):

@@ -21,7 +21,6 @@ from anabranch.training.config.tables import updated
 from anabranch.training.data import load_data
 from anabranch.training.input_types import id_finder
 from anabranch.training.placed import placed
-from anabranch.training.progress import Silence
 from anabranch.training.resolve import resolve
 from anabranch.training.run import UserObjects
 from anabranch.training.run_directory import RunDirectory
@@ -58,7 +57,7 @@ def trained(options: dict[str, Any], device: str, data: str, folder: RunDirector
     read = {"data": data} | options.get("data", {})  # pictures of 4 x 4, for the others rows of 16
     config = with_world(updated(Config(), options | {"training": sizes, "data": read}, "a test"))
     config = replace(config, training=replace(config.training, device=cast(Device, device)))
-    run = resolve(config, load_data(config, Silence()), 1, Silence())
+    run = resolve(config, load_data(config), 1)
     folder.create(run.config)
     summary = Trainer(run, folder=folder).train()
     return [*(task["error"] for task in summary["tasks"]), summary["test_error"]]
@@ -104,7 +103,7 @@ def fit_tokens(device: str) -> dict[str, float | None]:
     config = with_world(updated(Config(), {"model": {"model": "python:Tokens"}, "training": {"epochs": 1}}, "a test"))
     config = replace(config, training=replace(config.training, device=cast(Device, device)))
     objects = UserObjects(lambda *_: module, metrics={"accuracy": lambda x, y: (x.argmax(1) == y).double().mean()})
-    return dict(Trainer(resolve(config, dataset, 1, Silence(), objects)).train()["metrics"])
+    return dict(Trainer(resolve(config, dataset, 1, objects)).train()["metrics"])
 
 
 def main(library: str, data: str, out: str) -> None:

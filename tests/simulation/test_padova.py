@@ -12,7 +12,6 @@ from anabranch.simulation.stage import ClusterBackend, make_stage
 from anabranch.simulation.timing import TimingTrainer
 from anabranch.training.config.schema import Config
 from anabranch.training.config.tables import PRESETS, updated
-from anabranch.training.progress import Silence
 from anabranch.training.resolve import resolve
 
 EPOCHS = 50
@@ -32,7 +31,7 @@ def seconds_of_the_paper(workers: int, images: Dataset) -> float:
         "finetuning": {"finetune_epochs": 0},
         "parallel": {"workers": workers, "world": "simulated", "threads": 1},
     }
-    run = resolve(updated(updated(Config(), PRESETS["degrazia"], ""), tables, ""), images, 1, Silence())
+    run = resolve(updated(updated(Config(), PRESETS["degrazia"], ""), tables, ""), images, 1)
     stage = make_stage(run, load_cluster("padova-2012"), None)
     done = TimingTrainer(run, backend=ClusterBackend(stage)).train()["tasks"]
     return EPOCHS * float(sum(task["virtual_seconds"] for task in done))

@@ -14,7 +14,6 @@ from anabranch.simulation.rows import timing_row
 from anabranch.simulation.stage import ClusterBackend, make_stage, unpriced
 from anabranch.training.config.schema import Config
 from anabranch.training.config.tables import updated
-from anabranch.training.progress import Silence
 from anabranch.training.resolve import resolve
 from anabranch.training.run import ResolvedRun
 from anabranch.training.run_directory import RunDirectory
@@ -47,7 +46,7 @@ def resolved(augment: str | None = "shift=1", data_servers: int = 0, workers: in
         "training": {"epochs": EPOCHS, "batch_size": BATCH},
     }
     dataset = Dataset("random", part, part, classes=3, image_shape=(4, 4))
-    return resolve(updated(Config(), options, "a test"), dataset, 1, Silence())
+    return resolve(updated(Config(), options, "a test"), dataset, 1)
 
 
 def learnt(run: ResolvedRun, folder: Path, cluster: Cluster = CLUSTER) -> tuple[str, list[Account]]:

@@ -16,7 +16,6 @@ from anabranch.simulation.stage import ClusterBackend, Stage, make_stage
 from anabranch.simulation.timing import Lengths, TimingTrainer, check_timing_only
 from anabranch.training.config.schema import Config
 from anabranch.training.config.tables import updated
-from anabranch.training.progress import Silence
 from anabranch.training.resolve import resolve
 from anabranch.training.run import ResolvedRun
 from anabranch.training.run_directory import RunDirectory
@@ -62,7 +61,7 @@ def resolved(
         "finetuning": {"finetune_epochs": 2, "finetune_batch_size": 4, "finetune_workers": finetune_workers}
         | ({"finetune_strategy": finetune_strategy} if finetune_strategy else {}),
     }
-    return resolve(updated(Config(), tables, "a test"), dataset(examples), 1, Silence())
+    return resolve(updated(Config(), tables, "a test"), dataset(examples), 1)
 
 
 def timed(run: ResolvedRun, cluster: Cluster = CLUSTER) -> tuple[list[dict[str, Any]], list[Account]]:

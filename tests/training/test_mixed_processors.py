@@ -7,7 +7,6 @@ from anabranch.kernels import machine
 from anabranch.training import setup
 from anabranch.training.config.schema import Config
 from anabranch.training.device import Rates
-from anabranch.training.progress import Silence
 
 
 @pytest.mark.parametrize(
@@ -29,5 +28,5 @@ def test_bfloat16_must_be_fast_on_every_processor(slowest, expected, monkeypatch
     monkeypatch.setattr(setup, "processor", iter(["new", "old"]).__next__)
     monkeypatch.setattr(setup, "measured_rates", iter([Rates(100, 1000), Rates(100, slowest)]).__next__)
     config = Config().changed(dtype="auto", device="cpu")
-    configs = SimulatedWorld(2).run(lambda comm: setup._with_common_dtype(config, comm, Silence()))
+    configs = SimulatedWorld(2).run(lambda comm: setup._with_common_dtype(config, comm))
     assert [config.training.dtype for config in configs] == [expected] * 2

@@ -10,7 +10,6 @@ from anabranch.data import Dataset, Examples
 from anabranch.errors import DataError, UsageError
 from anabranch.training.config.schema import Config
 from anabranch.training.config.tables import updated
-from anabranch.training.progress import Silence
 from anabranch.training.resolve import resolve
 from anabranch.training.run import ResolvedRun
 from anabranch.training.run_directory import RunDirectory
@@ -52,9 +51,9 @@ def test_the_first_rank_decides_and_the_others_follow(monkeypatch: pytest.Monkey
     def program(comm: SimulatedCommunicator) -> tuple[str, Path]:
         def resolved(config: Config) -> ResolvedRun:
             loaded.append((comm.rank, config.training.dtype))
-            return resolve(config, Dataset("random", part, part, 3), 1, Silence())
+            return resolve(config, Dataset("random", part, part, 3), 1)
 
-        run, folder = set_up(config, comm, Silence(), resolved, lambda _: RunDirectory(Path(f"by-{comm.rank}")))
+        run, folder = set_up(config, comm, resolved, lambda _: RunDirectory(Path(f"by-{comm.rank}")))
         return run.numerics.precision, folder.path
 
     assert SimulatedWorld(3).run(program) == [("float64", Path("by-0"))] * 3

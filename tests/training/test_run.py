@@ -15,7 +15,6 @@ from anabranch.strategies import Averaging, Hosting, Sandblaster, Task
 from anabranch.training.config.schema import Config
 from anabranch.training.config.tables import updated
 from anabranch.training.pretrain import Pretraining
-from anabranch.training.progress import Silence
 from anabranch.training.resolve import resolve
 from anabranch.training.run import ResolvedRun
 from anabranch.training.supervise import Supervision
@@ -26,7 +25,7 @@ from anabranch.types import Step
 def resolved(classes: int = 3, **tables: dict[str, object]) -> ResolvedRun:
     part = Examples(torch.rand(90, 6, generator=generator(1)), torch.arange(90) % 3 if classes else None)
     tables = {"parallel": {"threads": 1, "world": "simulated"} | tables.pop("parallel", {}), **tables}
-    return resolve(updated(Config(), tables, "a test"), Dataset("random", part, part, classes), 1, Silence())
+    return resolve(updated(Config(), tables, "a test"), Dataset("random", part, part, classes), 1)
 
 
 def test_a_dbn_with_labels_has_two_phases() -> None:
@@ -80,7 +79,7 @@ def test_what_is_not_fine_tuned_has_one() -> None:
 def test_its_options_are_those_of_a_run_that_leaves_nothing_open() -> None:
     """Which is what makes a run that goes on the same."""
     run = resolved()
-    again = resolve(run.config, run.dataset, 8, Silence())
+    again = resolve(run.config, run.dataset, 8)
     assert again.config == run.config
     assert run.model.sizes == (6, 100)
 

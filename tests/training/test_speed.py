@@ -11,7 +11,6 @@ from anabranch.models import DBN, mlp
 from anabranch.objectives import Precision
 from anabranch.training import roofline
 from anabranch.training.config.schema import Config, FineTuningOptions, ModelOptions, ParallelOptions, TrainingOptions
-from anabranch.training.progress import Silence
 from anabranch.training.resolve import resolve
 from anabranch.training.roofline import (
     Products,
@@ -101,7 +100,7 @@ def run(
         training=TrainingOptions(batch_size=125, gibbs_steps=gibbs_steps, pretraining=pretraining),  # type: ignore[arg-type]
         finetuning=FineTuningOptions(finetune_batch_size=50, finetune_workers=finetune_workers),  # type: ignore[arg-type]
     )
-    return resolve(config, Dataset("zeros", part, part, classes=3), 1, Silence(), parts)
+    return resolve(config, Dataset("zeros", part, part, classes=3), 1, parts)
 
 
 def test_the_work_of_a_dbn() -> None:

@@ -45,7 +45,6 @@ from anabranch.training.input_types import InputTrace, id_finder
 from anabranch.training.model_checks import as_taken, for_trials, try_out
 from anabranch.training.partitions import as_partition, check_partitioned, check_uncarried, pooled
 from anabranch.training.plans import strategy_factory
-from anabranch.training.progress import Display
 from anabranch.training.resolve import TAKING_ANY_SIZE, resolve
 from anabranch.training.run import ResolvedRun, UserObjects
 from anabranch.training.run_directory import RunDirectory
@@ -277,30 +276,26 @@ def _trial_strategy(config: Config, given: FitInputs) -> Strategy:
     return strategy_factory(config, config.parallel.strategy, DEFAULT_RULE, given.strategy)()
 
 
-def loaded(
-    config: Config, given: FitInputs, display: Display, comm: Communicator | None = None
-) -> tuple[Dataset, UserObjects]:
-    """As `FitInputs.load`, with a validation part where one is needed; `display` says what was read."""
+def loaded(config: Config, given: FitInputs, comm: Communicator | None = None) -> tuple[Dataset, UserObjects]:
+    """As `FitInputs.load`, with a validation part where one is needed."""
     if comm:
         check_uncarried(config.layout.ranks, comm)
         check_partitioned(_trial_strategy(config, given), config.layout.span)
     with preserving(given.loss) if isinstance(given.loss, nn.Module) else nullcontext():  # loading tries the loss
         dataset, parts = given.load(config, comm)
-    tell_data(dataset, display)
-    dataset = with_validation(dataset, config, display)
-    return (as_partition(dataset, comm, display) if comm else dataset), parts
+    tell_data(dataset)
+    dataset = with_validation(dataset, config)
+    return (as_partition(dataset, comm) if comm else dataset), parts
 
 
-def resolved(
-    config: Config, given: FitInputs, dataset: Dataset, parts: UserObjects, own_cores: int, display: Display
-) -> ResolvedRun:
+def resolved(config: Config, given: FitInputs, dataset: Dataset, parts: UserObjects, own_cores: int) -> ResolvedRun:
     """The run of what was given.
 
     Raises:
         UsageError, DataError: the data, the options or what was given beside them are wrong, or do not fit together.
     """
     parts = dataclasses.replace(parts, metrics=given.metrics, strategy=given.strategy, class_weight=given.class_weight)
-    run = resolve(config, dataset, own_cores, display, parts)
+    run = resolve(config, dataset, own_cores, parts)
     if given.module is None or (count := _modules(run.config)) == 1:
         return run
     return dataclasses.replace(

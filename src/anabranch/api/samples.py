@@ -17,8 +17,9 @@ from anabranch.data import Examples
 from anabranch.errors import UsageError
 from anabranch.models import DBN
 from anabranch.seeding import generator
-from anabranch.training.progress import Display, with_progress
+from anabranch.training.progress import with_progress
 from anabranch.utils.files import make_folder, write_bytes
+from anabranch.utils.status import logger
 from anabranch.utils.tensorfile import tensor_bytes
 
 _LABEL_STREAM = int.from_bytes(b"labels")
@@ -57,15 +58,14 @@ def learn_clamping(
     *,
     steps: int,
     seed: int,
-    display: Display,
 ) -> Clamping:
     """Learn label units for `classes` on the RBM `layer` (counted from 1), and clamp `count` chains to each."""
     rng = generator(_LABEL_STREAM, seed)
     patterns = [dbn.up_to(_draw_examples(data.examples, label, rng, dbn), layer - 1) for label in classes]
     noun = "classes" if len(classes) > 1 else "class"
     names = ", ".join(data.class_names[label] for label in classes)
-    display.say(f"learning the label units of {noun} {names} from {sum(map(len, patterns)):,} examples")
-    course = show_progress("learning steps", display)
+    logger.info(f"learning the label units of {noun} {names} from {sum(map(len, patterns)):,} examples")
+    course = show_progress("learning steps")
     weights = learn_label_weights(dbn.layers[layer - 1], patterns, rng, steps=steps, course=course)
     return Clamping(torch.tensor(classes).repeat_interleave(count), weights.repeat_interleave(count, dim=0))
 
@@ -77,9 +77,9 @@ def _draw_examples(examples: Examples, label: int, rng: torch.Generator, dbn: DB
     return examples.take(chosen, dbn.layers[0].weight.dtype).x
 
 
-def show_progress(unit: str, display: Display) -> Course:
-    """Return a wrapper for a range of steps that reports its progress on `display`."""
-    return lambda steps: with_progress(steps, len(steps), unit, display.say)
+def show_progress(unit: str) -> Course:
+    """Return a wrapper for a range of steps that logs its progress."""
+    return lambda steps: with_progress(steps, len(steps), unit, logger.info)
 
 
 def write_samples(

@@ -33,7 +33,7 @@ from anabranch.training.callback import Callback
 from anabranch.training.checkpoint import load_world
 from anabranch.training.config.schema import Config
 from anabranch.training.device import using_device, with_device
-from anabranch.training.progress import Display, Silence, make_display
+from anabranch.training.progress import Display, make_display
 from anabranch.training.run import ResolvedRun
 from anabranch.training.run_directory import RunDirectory
 from anabranch.training.setup import set_up
@@ -50,7 +50,7 @@ from anabranch.utils.launch_info import (
     torch_ranks,
 )
 from anabranch.utils.notices import notice
-from anabranch.utils.status import printing_status
+from anabranch.utils.status import logger, printing_status
 
 
 def fitted(
@@ -81,7 +81,11 @@ def fitted(
         if cluster is not None and world in PROCESSES:
             raise UsageError(f"a cluster is simulated, world {world} is not: leave one of them out.")
         with joined(world) if world in PROCESSES else nullcontext() as comm:
-            return _fitted_on(comm, config, given, cluster, callbacks, resume=resume, progress=progress)
+            leads = comm is None or comm.rank == 0
+            display = make_display() if progress and leads else Display()
+            # Without progress, the leader's status lines go to the program's log handlers.
+            with nullcontext() if leads and not progress else printing_status(display.say):
+                return _fitted_on(comm, config, given, cluster, callbacks, display, resume=resume)
 
 
 def _simulates(config: Config, cluster: Cluster | None) -> bool:
@@ -103,14 +107,13 @@ def _fitted_on(
     given: FitInputs,
     cluster: Cluster | None,
     callbacks: Sequence[Callback],
+    display: Display,
     *,
     resume: bool,
-    progress: bool,
 ) -> Fit:
     if not resume and config.run.out is not None and not (comm and comm.rank):
         RunDirectory(Path(config.run.out)).check_free()
-    display: Display = make_display() if progress and not (comm and comm.rank) else Silence()
-    config, cores = with_device(config, display.say), own_cores(comm)
+    config, cores = with_device(config, logger.info), own_cores(comm)
     if (module := given.module) is not None:
         _check_no_inference_tensors(module)
         if comm:
@@ -120,21 +123,19 @@ def _fitted_on(
     def folder_of(run: ResolvedRun) -> RunDirectory | None:
         stage_of(run)  # what the cluster refuses leaves no folder
         if cluster and (missing := unpriced(run, cluster)):
-            display.say(missing)
+            logger.info(missing)
         return run_folder(run.config, cluster, resume=resume)
 
-    # Without a display, the status lines of rank 0 go to the program's log handlers.
-    status = printing_status(display.say) if progress or (comm and comm.rank) else nullcontext()
-    with status, using_threads(), given.in_training(config):  # resolving sets the run's own threads
+    with using_threads(), given.in_training(config):  # resolving sets the run's own threads
         pooled = None
         if comm and any(gather_all(comm, given.partitioned)):
             check_same_options(config, comm)
-            pooled = loaded(config, given, display, comm)
+            pooled = loaded(config, given, comm)
 
         def resolve(decided: Config) -> ResolvedRun:
-            return resolved(decided, given, *(pooled or loaded(decided, given, display)), cores, display)
+            return resolved(decided, given, *(pooled or loaded(decided, given)), cores)
 
-        run, folder = set_up(config, comm, display, resolve, folder_of)
+        run, folder = set_up(config, comm, resolve, folder_of)
         return _trained(run, folder, display, comm, stage_of(run), given, callbacks)
 
 

@@ -24,12 +24,12 @@ from anabranch.simulation.calibration.measurements import (
 )
 from anabranch.simulation.calibration.procedure import measure_communication, measure_computation, write_cluster_file
 from anabranch.simulation.calibration.report import Computing
-from anabranch.training.progress import make_display
 from anabranch.utils.cores import LoadWatch, cores
 from anabranch.utils.files import make_writable_folder
 from anabranch.utils.formatting import quoted
 from anabranch.utils.launch import NOTHING_KEPT, find_mpirun, run_mpirun
 from anabranch.utils.launch_info import own_rank, started_ranks
+from anabranch.utils.output import print_line
 
 DESCRIPTION = """\
 Measure how fast this machine trains and how fast its ranks talk, and write that as a cluster file for
@@ -119,7 +119,7 @@ def _counts(options: CalibrateArguments) -> list[int]:
 
 def _alone(options: CalibrateArguments, how: Thoroughness, counts: Sequence[int]) -> int:
     """Compute here, and have mpirun start the ranks that talk."""
-    say = make_display().say
+    say = print_line
     if (load := os.getloadavg()[0]) > IDLE:
         say(f"the load of this machine is {load:.1f}: what else runs now makes the figures worse")
     if options.ranks is not None:
@@ -144,7 +144,7 @@ def _alone(options: CalibrateArguments, how: Thoroughness, counts: Sequence[int]
 
 def _as_rank(options: CalibrateArguments, how: Thoroughness, comm: Communicator) -> int:
     """Measure as one of the ranks that mpirun or srun has started."""
-    say: Say = make_display().say if comm.rank == 0 else _silent
+    say: Say = print_line if comm.rank == 0 else _silent
     computed, watch, others = None, LoadWatch(), 0.0
     if options.findings is None:
         computed = while_others_rest(comm, [0], lambda: measure_computation(how, comm, say))

@@ -30,9 +30,9 @@ from anabranch.objectives.evaluation.regression import regress
 from anabranch.seeding import generator
 from anabranch.training.gallery import locate
 from anabranch.training.pretrain import layer_name
-from anabranch.training.progress import make_display
 from anabranch.utils.files import make_folder, write_json
 from anabranch.utils.formatting import COLUMNS, amount, counted, likelihood_lines, regression_text, visible, wrapped
+from anabranch.utils.output import print_line
 
 _LONGEST, _LONGEST_HEAD = 20, 7  # letters of a class's name, before its row and above its column
 MOST = 10  # confusions that are listed where the matrix is too wide
@@ -197,7 +197,7 @@ def main(arguments: Sequence[str]) -> int:
     selection = _selected(options, trained)
     if trained.pictures is not None:
         check_taken(selection.shape, trained.pictures, selection.name)
-    say = make_display().say
+    say = print_line
     say(f"{trained.config.model.model} of {options.run}")
     say(f"{selection.name}: {counted(len(selection.examples), 'example')}")
     selection = fit_to_network(trained, selection)

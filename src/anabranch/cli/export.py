@@ -15,9 +15,9 @@ from anabranch.cli.finished import alone, checked_out
 from anabranch.data import Preparation, Scale
 from anabranch.errors import UsageError
 from anabranch.models.state import state_tensors
-from anabranch.training.progress import make_display
 from anabranch.utils.files import make_folder, write_bytes
 from anabranch.utils.formatting import listed
+from anabranch.utils.output import print_line
 from anabranch.utils.tensorfile import tensor_bytes
 
 DESCRIPTION = f"""\
@@ -65,7 +65,7 @@ def main(arguments: Sequence[str]) -> int:
     options = tyro.cli(Arguments, args=arguments, prog="anabranch export", description=DESCRIPTION)
     trained = read_trained(Path(options.run))
     path = checked_out(options.out, trained, f"exported.{options.format}")
-    say = make_display().say
+    say = print_line
     network = plain_network(trained)
     noted = trained.folder.read_data_note()
     known = noted.preparation if noted else None

@@ -23,7 +23,7 @@ from anabranch.experiments.failure import record_failure
 from anabranch.utils.launch import AT_ONCE, NOTHING_KEPT, Report
 from anabranch.utils.launch_info import IN_ONE_PROCESS, leave_step, on_its_own, own_rank, started_ranks, torch_ranks
 from anabranch.utils.notices import Notice
-from anabranch.utils.output import silence_stdout, spell_strange_letters
+from anabranch.utils.output import print_line, silence_stdout, spell_strange_letters
 
 REPEAT_SECONDS = 0.5
 COMMANDS = (
@@ -141,7 +141,10 @@ def _command(arguments: list[str]) -> int:
     # Imported when needed: neither `--help` nor `report` should wait for torch, nor `train` for what others draw with,
     # nor `doctor` for what may be broken.
     main: Callable[[list[str]], int] = importlib.import_module(f"anabranch.cli.{name}").main
-    return main([re.sub("^--lr(?==|$)", "--learning-rate", word) for word in rest])
+    from anabranch.utils.status import hiding_status, printing_status
+
+    with hiding_status() if own_rank() else printing_status(print_line):
+        return main([re.sub("^--lr(?==|$)", "--learning-rate", word) for word in rest])
 
 
 def _is_unicode(word: str) -> bool:

@@ -13,9 +13,9 @@ import tyro
 from anabranch.api.loading import read_trained
 from anabranch.api.predictor import Predictor, write_predictions
 from anabranch.cli.finished import alone, check_spared, use_threads
-from anabranch.training.progress import make_display
 from anabranch.utils.files import make_folder, replacing
 from anabranch.utils.formatting import COLUMNS
+from anabranch.utils.output import print_line
 
 DESCRIPTION = """\
 Predict classes or numbers for new data, and write them as CSV. Examples:
@@ -63,7 +63,7 @@ def main(arguments: Sequence[str]) -> int:
     make_folder(path.parent)
     with replacing(path) as partial, partial.open("w", encoding="utf-8", errors="backslashreplace") as file:
         count = write_predictions(predictor, options.data, file)
-    say = make_display().say
+    say = print_line
     with path.open(encoding="utf-8") as file:
         for line in islice(file, _SHOWN):
             say(f"  {line.rstrip()}" if len(line) < COLUMNS else f"  {line[: COLUMNS - 3]}…")

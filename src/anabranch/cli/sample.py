@@ -18,8 +18,8 @@ from anabranch.errors import AnabranchError, UsageError
 from anabranch.models import DBN
 from anabranch.seeding import generator
 from anabranch.training.pretrain import layer_name
-from anabranch.training.progress import Display, make_display
 from anabranch.utils.formatting import counted
+from anabranch.utils.status import logger
 
 DESCRIPTION = """\
 Let a trained deep belief network dream up pictures: block Gibbs sampling in its top RBM, from random states, then one
@@ -77,18 +77,15 @@ def main(arguments: Sequence[str]) -> int:
     dbn, layer = _checked(options, trained)
     out = checked_out(options.out, trained, "samples.png", ".safetensors", data=options.data)
     use_threads(trained.config)
-    display = make_display()
-    data = _data(options, trained, display)
+    data = _data(options, trained)
     clamping = None
     if options.label is not None and data is not None:
         classes = find_classes(data, options.label)
         each = options.count or (COUNT_EACH if options.label == "all" else COUNT)
-        clamping = learn_clamping(
-            dbn, layer, data, classes, each, steps=LEARNING_STEPS, seed=options.seed, display=display
-        )
+        clamping = learn_clamping(dbn, layer, data, classes, each, steps=LEARNING_STEPS, seed=options.seed)
     count = len(clamping.labels) if clamping else options.count or COUNT
     name = layer_name(layer - 1, dbn.layers[layer - 1])
-    display.say(f"{counted(count, 'chain')} of {counted(options.steps, 'Gibbs step')} in {name}")
+    logger.info(f"{counted(count, 'chain')} of {counted(options.steps, 'Gibbs step')} in {name}")
     pictures = sample(
         dbn,
         layer,
@@ -96,7 +93,7 @@ def main(arguments: Sequence[str]) -> int:
         steps=options.steps,
         generator=generator(_CHAINS, options.seed),
         shift=clamping.shift if clamping else None,
-        course=show_progress("Gibbs steps", display),
+        course=show_progress("Gibbs steps"),
         temperatures=options.temperatures,
     )
     shape = picture_shape(pictures.shape[1], (data.image_shape or data.shape) if data else None)
@@ -104,7 +101,7 @@ def main(arguments: Sequence[str]) -> int:
     write_samples(
         out, trained, pictures, clamping, shape=shape, row_per_class=options.label == "all", metadata=metadata
     )
-    _conclude(out, trained, pictures, clamping, display)
+    _conclude(out, trained, pictures, clamping)
     return 0
 
 
@@ -140,7 +137,7 @@ def _checked(options: Arguments, trained: Trained) -> tuple[DBN, int]:
     return dbn, layer
 
 
-def _data(options: Arguments, trained: Trained, display: Display) -> Selection | None:
+def _data(options: Arguments, trained: Trained) -> Selection | None:
     """The run's training data; None where they cannot be read and are not needed."""
     config = trained.config
     if options.data is not None:
@@ -150,15 +147,15 @@ def _data(options: Arguments, trained: Trained, display: Display) -> Selection |
     except AnabranchError as error:
         if options.label is not None or options.data is not None:
             raise
-        display.say(f"the run's data cannot be read, which would tell the shape of a picture: {error}")
+        logger.info(f"the run's data cannot be read, which would tell the shape of a picture: {error}")
         return None
 
 
-def _conclude(out: Path, trained: Trained, pictures: Tensor, clamping: Clamping | None, display: Display) -> None:
+def _conclude(out: Path, trained: Trained, pictures: Tensor, clamping: Clamping | None) -> None:
     if clamping is not None and trained.network is not None:
         with torch.no_grad():
             right = int((trained.network(pictures).argmax(dim=1) == clamping.labels).sum())
-        display.say(f"the run's classifier takes {right} of {len(pictures)} for what they are meant to be")
-    display.say(
+        logger.info(f"the run's classifier takes {right} of {len(pictures)} for what they are meant to be")
+    logger.info(
         f"{counted(len(pictures), 'picture')} in {out}, their numbers in {out.with_suffix('.safetensors').name}"
     )

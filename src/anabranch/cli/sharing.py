@@ -11,10 +11,10 @@ from anabranch.simulation.automatic import as_options, choice, decided
 from anabranch.simulation.cluster import Cluster, load_cluster
 from anabranch.simulation.planner import describe_choice
 from anabranch.training.config.schema import Config
-from anabranch.training.progress import Silence, make_display
 from anabranch.utils.cores import CGROUPS, cores, read_memory_limit
 from anabranch.utils.formatting import COLUMNS, counted, wrapped
-from anabranch.utils.launch_info import own_rank, started_ranks, torch_ranks
+from anabranch.utils.launch_info import started_ranks, torch_ranks
+from anabranch.utils.status import logger
 
 EXAMPLE = "laptop"
 
@@ -39,10 +39,9 @@ def shared_out(config: Config, cluster: str | None) -> Config:
     where = load_cluster(cluster) if cluster else this_machine(cores())
     found = choice(config, processes, where, None, machine_memory())
     prices = where.name if cluster else f"the example {EXAMPLE} (--cluster names another)"
-    display = make_display() if own_rank() == 0 else Silence()
-    display.say(f"{counted(processes, 'rank')} to employ, by the prices of {prices}")
+    logger.info(f"{counted(processes, 'rank')} to employ, by the prices of {prices}")
     for line in wrapped(describe_choice(found), COLUMNS):
-        display.say(line)
+        logger.info(line)
     return decided(config, found)
 
 
@@ -75,9 +74,8 @@ def simulated(
         )
     asked = config.changed(workers=counts[0])
     found = choice(asked, counts[0], cluster, per_node, None)
-    display = make_display()
     for line in wrapped(describe_choice(found), COLUMNS):
-        display.say(line)
+        logger.info(line)
     done = decided(asked, found)
     return done, [done.parallel.workers]
 

@@ -35,12 +35,12 @@ from anabranch.training.config.arguments import SimulateArguments, as_config, ch
 from anabranch.training.config.checks import check_before_launch
 from anabranch.training.config.schema import Config
 from anabranch.training.listing import format_result
-from anabranch.training.progress import make_display
 from anabranch.training.run import ResolvedRun
 from anabranch.training.run_directory import RunDirectory, default_run_path
 from anabranch.utils.formatting import counted, digits, seconds_text, visible
 from anabranch.utils.launch_info import started_ranks
 from anabranch.utils.output import say
+from anabranch.utils.status import logger
 
 COUNTS = "1,2,4,8"
 DESCRIPTION = f"""\
@@ -83,7 +83,7 @@ def _run_with_progress(sweep: Sweep, stages: Sequence[tuple[ResolvedRun, Stage]]
     rows: list[Row] = []
     started = {run.workers for run, _ in stages if sweep.get_run_directory(run.workers).path.exists()}
     finished = {workers for workers in started if sweep.get_run_directory(workers).simulation.exists()}
-    pace = Pace(len(stages) - len(finished), make_display().say)
+    pace = Pace(len(stages) - len(finished), logger.info)
     try:
         for row, (run, _) in zip(sweep.run(stages, traced), stages, strict=True):
             rows.append(row)
@@ -115,11 +115,11 @@ def _announce(run: ResolvedRun, stage: Stage, options: SimulateArguments) -> Non
     alone = run.workers == 1 or stage.cluster.nodes.count == 1 or bool(run.one_node)
     if options.tasks_per_node is None and stage.placement.nodes_used == 1 and not alone:
         for line in unused_network(run.workers, stage.cluster.name):
-            make_display().say(line)
+            logger.info(line)
     if missing := unpriced(run, stage.cluster):
-        make_display().say(missing)
+        logger.info(missing)
     if idle := undisturbing(stage):
-        make_display().say(idle)
+        logger.info(idle)
 
 
 def _conclude(rows: Sequence[Row], options: SimulateArguments, cluster: Cluster, folder: Path) -> None:

@@ -26,11 +26,11 @@ from anabranch.simulation.trace import write_trace
 from anabranch.training.config.arguments import check_unread
 from anabranch.training.config.checks import check_recomputing
 from anabranch.training.config.schema import ModelOptions
-from anabranch.training.progress import make_display
 from anabranch.training.run_directory import RunDirectory
 from anabranch.utils.files import make_folder, write_json, write_text
 from anabranch.utils.formatting import COLUMNS, counted, seconds_text, wrapped
 from anabranch.utils.output import say
+from anabranch.utils.status import logger
 
 DESCRIPTION = """\
 What a step takes a network that is shared out to several ranks of a cluster, in virtual time: no data, no mathematics,
@@ -134,7 +134,7 @@ def _step(options: SplitArguments, job: Job, ranks: int) -> StepTime:
     """Of one replica alone, on so many ranks."""
     sharing = Sharing(ranks, options.cut, options.microbatches, options.recompute)
     found = step_time(job.network, job.width, job.batch, sharing, job.cluster, job.per_node, job.precision)
-    make_display().say(f"{counted(ranks, 'rank')}: {seconds_text(found.seconds)} a step")
+    logger.info(f"{counted(ranks, 'rank')}: {seconds_text(found.seconds)} a step")
     return found
 
 

@@ -251,9 +251,8 @@ def _run(config: Config, *, resume: bool, overwrite: bool, undecided: bool) -> i
     run, folder = set_up(
         agreed(config, comm) if comm and undecided else config,
         comm,
-        display,
-        partial(_resolved, cores=own_cores(comm), display=display, resume=resume),
-        partial(open_run_directory, display=display, resume=resume, overwrite=overwrite),
+        partial(_resolved, cores=own_cores(comm), resume=resume),
+        partial(open_run_directory, resume=resume, overwrite=overwrite),
         AnabranchError,  # what is not foreseen ends all ranks in `main`, which says where it happened
     )
     if resume and (finished := folder.read_summary()):
@@ -296,7 +295,7 @@ def saying_how_to_go_on(folder: RunDirectory) -> Iterator[None]:
         ) from error
 
 
-def _resolved(config: Config, cores: int, display: Display, *, resume: bool) -> ResolvedRun:
+def _resolved(config: Config, cores: int, *, resume: bool) -> ResolvedRun:
     """The run that the options alone describe.
 
     Raises:
@@ -306,10 +305,10 @@ def _resolved(config: Config, cores: int, display: Display, *, resume: bool) -> 
     if resume:
         check_same_workers(folder, config)
         check_data_exists(config)
-    dataset = load_data(config, display, folder.read_data_note() if resume else None)
+    dataset = load_data(config, folder.read_data_note() if resume else None)
     if resume:  # before the model is found not to fit them
         check_noted(dataset, folder)
-    return resolve(config, dataset, cores, display)
+    return resolve(config, dataset, cores)
 
 
 def _end_with_the_living(comm: Communicator, folder: RunDirectory) -> None:

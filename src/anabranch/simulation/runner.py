@@ -39,7 +39,7 @@ from anabranch.utils.cores import cores
 from anabranch.utils.environment import environment
 from anabranch.utils.files import make_folder, write_json, write_text
 from anabranch.utils.formatting import counted, quoted
-from anabranch.utils.status import printing_status
+from anabranch.utils.status import logger, printing_status
 
 SPANS = 200_000  # of a time line: more than a viewer draws, and some tens of megabytes
 
@@ -52,16 +52,15 @@ class SweepResult:
     ledger: Ledger | None
 
 
-def time_alone(run: ResolvedRun, stage: Stage, *, traced: bool, display: Display | None = None) -> SweepResult:
+def time_alone(run: ResolvedRun, stage: Stage, *, traced: bool, progress: bool = True) -> SweepResult:
     """Go through `run` without the mathematics.
 
     Raises:
         UsageError: when a task ends depends on what it learns.
     """
-    display = display or make_display()
-    display.say(f"{counted(stage.workers, 'simulated worker')}, timing only")
+    logger.info(f"{counted(stage.workers, 'simulated worker')}, timing only")
     backend = ClusterBackend(stage, spans=SPANS if traced else 0)
-    trainer = TimingTrainer(replace(run, threads=1), backend=backend, display=display)
+    trainer = TimingTrainer(replace(run, threads=1), backend=backend, display=make_display() if progress else Display())
     try:
         done, outcome = trainer.train()["tasks"], FINISHED
     except PeerLost as lost:
@@ -80,15 +79,15 @@ def learn(run: ResolvedRun, stage: Stage, folder: Path, *, traced: bool, target:
     """
     display, result, resume = make_display(), folder / "simulation.json", RunDirectory(folder).config.exists()
     run = run.written_to(folder)
-    place = open_run_directory(run, display, resume=resume)
+    place = open_run_directory(run, resume=resume)
     if resume:
         check_same_settings(place, run.config)
     if result.exists():
-        display.say(f"{counted(stage.workers, 'simulated worker')}: finished before")
+        logger.info(f"{counted(stage.workers, 'simulated worker')}: finished before")
         return SweepResult(_saved(result), None)
     start = load_world(place.checkpoints) if resume else []
     if start and traced:
-        display.say("no time line: this run goes on, and what was before is not known")
+        logger.info("no time line: this run goes on, and what was before is not known")
         traced = False
     backend = ClusterBackend(stage, spans=SPANS if traced else 0, start=start)
     try:
@@ -155,9 +154,7 @@ class Sweep:
             config = inherit_settings(config, stored, ["rules", "dtype"])
             if stored.training.steps == "plain":  # the only behavior of earlier releases
                 config = config.changed(steps="plain")
-        dataset = load_data(
-            config, make_display(), next((note for run in started if (note := run.read_data_note())), None)
-        )
+        dataset = load_data(config, next((note for run in started if (note := run.read_data_note())), None))
         if self.target_error is not None and not dataset.classes:
             raise UsageError(f"--target-error wants labels, but {dataset.name} has none: leave it out.")
         stages = self._resolve_runs(config, counts, dataset)
@@ -193,7 +190,7 @@ class Sweep:
     def _resolve_runs(self, config: Config, counts: Sequence[int], dataset: Dataset) -> list[tuple[ResolvedRun, Stage]]:
         stages = []
         for workers in counts:
-            run = resolve(config.changed(workers=workers, world="simulated", out=""), dataset, cores(), make_display())
+            run = resolve(config.changed(workers=workers, world="simulated", out=""), dataset, cores())
             config = config.changed(dtype=run.numerics.precision)  # decided once: the runs must not differ in it
             stage = make_stage(run, self.cluster, self.tasks_per_node)
             if self.timing_only:

@@ -13,13 +13,13 @@ from anabranch.objectives.numerics import Numerics
 from anabranch.training.build import untried_model
 from anabranch.training.config.schema import Config
 from anabranch.training.input_types import id_finder
-from anabranch.training.progress import Display
 from anabranch.training.run_directory import RunDirectory
 from anabranch.utils.formatting import COLUMNS, wrapped
+from anabranch.utils.status import logger
 
 
-def load_data(config: Config, display: Display, noted: Note | None = None) -> Dataset:
-    """Load the data and report them on `display`. `noted` is the data note of a run that is resumed.
+def load_data(config: Config, noted: Note | None = None) -> Dataset:
+    """Load the data and log what was read. `noted` is the data note of a run that is resumed.
 
     Raises:
         UsageError, DataError: as `anabranch.data.load`.
@@ -36,8 +36,8 @@ def load_data(config: Config, display: Display, noted: Note | None = None) -> Da
         narrow=True,
         find_ids=named_id_finder(config, noted),
     )
-    tell_data(dataset, display)
-    return with_validation(dataset, config, display)
+    tell_data(dataset)
+    return with_validation(dataset, config)
 
 
 def named_id_finder(config: Config, noted: Note | None) -> FindIds | None:
@@ -49,8 +49,8 @@ def named_id_finder(config: Config, noted: Note | None) -> FindIds | None:
     return id_finder(build, config.training.batch_size, noted, config.data.scale)
 
 
-def with_validation(dataset: Dataset, config: Config, display: Display) -> Dataset:
-    """`dataset` with the validation part that training is to look at, if it is; `display` says so.
+def with_validation(dataset: Dataset, config: Config) -> Dataset:
+    """`dataset` with the validation part that training is to look at, if it is.
 
     Raises:
         UsageError, DataError: as `anabranch.data.watched`.
@@ -58,18 +58,18 @@ def with_validation(dataset: Dataset, config: Config, display: Display) -> Datas
     if not (fraction := config.watched_fraction):
         return dataset
     found = watched(dataset, fraction, config.training.seed)
-    display.say(
+    logger.info(
         f"{len(found.validation or ()):,} of the training examples are held out to choose when to stop, or which epoch "
         f"to keep; the result is measured on the {len(found.test):,} of the test part"
     )
     return found
 
 
-def tell_data(dataset: Dataset, display: Display) -> None:
+def tell_data(dataset: Dataset) -> None:
     """Say what was read: in a line, or in several of a terminal's width."""
     if dataset.preparation:
         for line in wrapped(dataset.preparation.says, COLUMNS):
-            display.say(line)
+            logger.info(line)
 
 
 def same_data(dataset: Dataset, comm: Communicator, folder: RunDirectory | None) -> Dataset:

@@ -22,8 +22,8 @@ from anabranch.data.scaling import Scaling, fit
 from anabranch.errors import DataError, UsageError
 from anabranch.strategies import Strategy
 from anabranch.strategies.catalogue import SELF_CONTAINED, is_self_contained
-from anabranch.training.progress import Display
 from anabranch.utils.notices import notice
+from anabranch.utils.status import logger
 
 _UNEVEN = 1.25  # the largest part over the smallest, from where it is said
 
@@ -124,10 +124,10 @@ def _gathered(comm: Communicator, held: Examples) -> Examples:
     return replace(own, features=concatenated(comm, own.features), labels=labels, origin=None)
 
 
-def as_partition(dataset: Dataset, comm: Communicator, display: Display) -> Dataset:
+def as_partition(dataset: Dataset, comm: Communicator) -> Dataset:
     """`dataset`, which was `pooled`, with what all ranks must know of the whole. Collective."""
     train, sizes = dataset.train, partition_sizes(comm, len(dataset.train))
-    display.say(f"with the other ranks' parts there are {sum(sizes):,} training examples")
+    logger.info(f"with the other ranks' parts there are {sum(sizes):,} training examples")
     sketches = [
         Sketch.from_json(one) for one in gather_all(comm, sketch(train, dataset.test, dataset.classes).as_json())
     ]

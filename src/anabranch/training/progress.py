@@ -92,9 +92,6 @@ class Display(Callback):
         """Restore the terminal."""
 
 
-Silence = Display
-
-
 class Standby(Display):
     """A display that shows nothing until its rank takes over from a failed leader."""
 

@@ -1,8 +1,6 @@
 """Resolving a `Config` into a run: device, data, model, step sizes, threads and precision, in this order."""
 
-import threading
-from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager
 from dataclasses import replace
 
 import torch
@@ -40,52 +38,49 @@ from anabranch.training.device import decided, decided_on_gpu, with_device, with
 from anabranch.training.eventfiles import check_tensorboard
 from anabranch.training.model_checks import as_taken, for_trials, try_alone
 from anabranch.training.plans import Phase
-from anabranch.training.progress import Display
 from anabranch.training.run import NO_OBJECTS, ResolvedRun, UserObjects
 from anabranch.training.supervise import Supervision
 from anabranch.training.trackers import check_tracker
 from anabranch.training.weighting import weighed
 from anabranch.utils.cores import set_threads, useful_threads
 from anabranch.utils.formatting import COLUMNS, wrapped
+from anabranch.utils.status import logger, logging_after
 
 TAKING_ANY_SIZE = (nn.Embedding, nn.EmbeddingBag, _NormBase, nn.LayerNorm, nn.GroupNorm, nn.RMSNorm)
 
 PATIENCE = 2.5  # seconds of compiling before the user is told
 
 
-def resolve(
-    config: Config, dataset: Dataset, cores: int, display: Display, parts: UserObjects = NO_OBJECTS
-) -> ResolvedRun:
+def resolve(config: Config, dataset: Dataset, cores: int, parts: UserObjects = NO_OBJECTS) -> ResolvedRun:
     """Decide every option that `config` leaves open, and validate the result. This also sets the number of threads.
 
     Args:
         config: The options, with the world already decided.
         dataset: The loaded data.
         cores: The number of cores available to this process.
-        display: Receives a line about each automatic choice.
         parts: The objects that a program passed beside the options.
     """
     check_ranges(config)
-    config = with_device(config, display.say)
+    config = with_device(config, logger.info)
     config, dataset, outline = _fit_model_to_data(config, dataset, parts)
     dataset = _apply_weights(config, dataset, outline, parts)
-    config = _choose_steps(config, dataset, outline, display)
+    config = _choose_steps(config, dataset, outline)
     if config.parallel.processes:
         cores = 1  # torch may round differently with another number of threads
     threads = _choose_threads(config, outline, cores)
     set_threads(threads)
     choose_precision = decided if config.training.device == "cpu" else decided_on_gpu
-    config = config.changed(threads=threads, dtype=choose_precision(config.training.dtype, display.say))
+    config = config.changed(threads=threads, dtype=choose_precision(config.training.dtype, logger.info))
 
     run = _plan_run(config, dataset, parts, threads, layerwise=isinstance(outline, DBN))
     if size := plans.evaluation_batch_size(config, dataset.examples):
         run = replace(run, dataset=dataset.with_max_batch(size))
     if isinstance(outline, DBN) and (groups := outline.layers[0].groups):
         _check_one_hot(groups, run.dataset)
-    _warn_about_data(run, outline, display)
+    _warn_about_data(run, outline)
     if isinstance(run.training.plan, Supervision) and not run.model.layered:
         _check_smallest_batch(run, outline)
-    run = _prepare_kernels(run, outline, display)
+    run = _prepare_kernels(run, outline)
     return replace(run, spare=cores > threads and config.parallel.world != "simulated", dealt=_deal_by_class(run))
 
 
@@ -109,7 +104,7 @@ def _apply_weights(config: Config, dataset: Dataset, outline: nn.Module, parts: 
     return weighed(dataset, class_weight, usual_loss=supervised and parts.loss is None)
 
 
-def _choose_steps(config: Config, dataset: Dataset, outline: nn.Module, display: Display) -> Config:
+def _choose_steps(config: Config, dataset: Dataset, outline: nn.Module) -> Config:
     """Choose the learning rates, momenta and batch sizes that were not given, and report the choice."""
     gaussian = isinstance(outline, DBN) and outline.layers[0].gaussian
     pooled = dataset.partitions
@@ -124,7 +119,7 @@ def _choose_steps(config: Config, dataset: Dataset, outline: nn.Module, display:
     )
     if dataset.examples >= TRIAL and (message := chosen_steps(config, chosen)):
         for line in wrapped(message, COLUMNS):
-            display.say(line)
+            logger.info(line)
     return chosen
 
 
@@ -137,7 +132,7 @@ def _count_parameters(model: nn.Module) -> int:
     return sum(parameter.numel() for parameter in model.parameters())
 
 
-def _warn_about_data(run: ResolvedRun, outline: nn.Module, display: Display) -> None:
+def _warn_about_data(run: ResolvedRun, outline: nn.Module) -> None:
     """Warn about data that are valid, but from which the run would learn badly or slowly."""
     dataset = run.dataset
     if not any(isinstance(part, TAKING_ANY_SIZE) for part in outline.modules()):
@@ -149,21 +144,21 @@ def _warn_about_data(run: ResolvedRun, outline: nn.Module, display: Display) -> 
     elif dataset.train.labels is not None:
         tell_large_targets(dataset.train.labels, dataset.name)
     if run.data_servers and run.config.data.augment is None and not dataset.train.mapped:
-        display.say("the examples lie in memory as they are: without --augment data servers gain next to nothing")
+        logger.info("the examples lie in memory as they are: without --augment data servers gain next to nothing")
 
 
-def _prepare_kernels(run: ResolvedRun, outline: nn.Module, display: Display) -> ResolvedRun:
+def _prepare_kernels(run: ResolvedRun, outline: nn.Module) -> ResolvedRun:
     """Choose the matmul backend, and compile the kernels that the run needs."""
     config, dataset = run.config, run.dataset
     plain_softmax = run.parts.loss is None and config.model.outputs == "softmax" and dataset.train.weights is None
     fused, batch = plain_softmax and run.span == 1, PhaseOptions.of(config.training).batch
-    with _announce_compiling(display):
+    with _announce_compiling():
         numerics = with_products(run.numerics, outline, dataset.examples, batch, fused=fused)
         with numerics.in_force():
             augments = config.data.augment is not None
             warm_up(config.training.precision, augmented=augments, only=_needed_kernels(run, outline))
     if config.run.verbose and numerics.device.type == "cpu":
-        display.say(f"matrix products: {numerics.products}")
+        logger.info(f"matrix products: {numerics.products}")
     return replace(run, config=config.changed(products=numerics.products), numerics=numerics)
 
 
@@ -280,17 +275,11 @@ def _check_smallest_batch(run: ResolvedRun, network: nn.Module) -> None:
     try_alone(run.model.name, network, run.dataset, remedy)
 
 
-def make_ready(precision: Precision, display: Display, *, augmented: bool = False) -> None:
+def make_ready(precision: Precision, *, augmented: bool = False) -> None:
     """Compile all kernels, and tell the user if that takes long."""
-    with _announce_compiling(display):
+    with _announce_compiling():
         warm_up(precision, augmented=augmented)
 
 
-@contextmanager
-def _announce_compiling(display: Display) -> Iterator[None]:
-    notice = threading.Timer(PATIENCE, display.say, ["compiling for this processor, once for all runs …"])
-    notice.start()
-    try:
-        yield
-    finally:
-        notice.cancel()
+def _announce_compiling() -> AbstractContextManager[None]:
+    return logging_after(PATIENCE, lambda: "compiling for this processor, once for all runs …")

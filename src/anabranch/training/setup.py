@@ -10,7 +10,6 @@ from anabranch.comm.base import Communicator
 from anabranch.comm.tensors import gather_all, share_text
 from anabranch.training.config.schema import Config
 from anabranch.training.device import measured_rates, tell_moved
-from anabranch.training.progress import Display
 from anabranch.training.resume import recover_checkpoints, update_time_limit
 from anabranch.training.run import ResolvedRun
 from anabranch.training.run_directory import RunDirectory, claim_run_path
@@ -19,6 +18,7 @@ from anabranch.utils.cores import using_threads
 from anabranch.utils.environment import processor
 from anabranch.utils.launch import tell_folder
 from anabranch.utils.signals import how_to_stop
+from anabranch.utils.status import logger
 
 Folder = TypeVar("Folder", bound=RunDirectory | None)
 
@@ -26,7 +26,6 @@ Folder = TypeVar("Folder", bound=RunDirectory | None)
 def set_up(
     config: Config,
     comm: Communicator | None,
-    display: Display,
     resolved: Callable[[Config], ResolvedRun],
     folder_of: Callable[[ResolvedRun], Folder],
     expected_error: type[Exception] = Exception,
@@ -38,7 +37,6 @@ def set_up(
     Args:
         config: all options, their world decided.
         comm: of all ranks; None where this process holds them all.
-        display: of this rank.
         resolved: loads the data, and resolves the run.
         folder_of: makes the run's folder, or finds it, if it has one.
         expected_error: type of the exceptions that are raised on all ranks if one rank raises them.
@@ -55,12 +53,12 @@ def set_up(
     if comm is None:
         return with_folder(resolved(config))
     check_same_options(config, comm)
-    config = _with_common_dtype(with_server(config, comm, display), comm, display)
+    config = _with_common_dtype(with_server(config, comm), comm)
     first = agreed(comm, lambda: None if comm.rank else resolved(config), expected_error)
     if config.training.products == "auto":
         products = share_products(comm, first.numerics.products if first else "")
         if first and products != first.numerics.products:
-            display.say(f"matrix products: {products}, because a rank has no fused multiply-add")
+            logger.info(f"matrix products: {products}, because a rank has no fused multiply-add")
             numerics = replace(first.numerics, products=products)
             first = replace(first, config=first.config.changed(products=products), numerics=numerics)
     ready = agreed(comm, lambda: with_folder(first) if first else None, expected_error)
@@ -84,7 +82,7 @@ def share_products(comm: Communicator, products: str) -> str:
     return names[0] if len(set(names)) == 1 else ",".join(names)
 
 
-def _with_common_dtype(config: Config, comm: Communicator, display: Display) -> Config:
+def _with_common_dtype(config: Config, comm: Communicator) -> Config:
     """Resolve dtype auto to float32 if the ranks' processors differ and bfloat16 is slow on any of them. Collective."""
     if config.training.dtype != "auto" or config.training.device != "cpu":
         return config
@@ -94,7 +92,7 @@ def _with_common_dtype(config: Config, comm: Communicator, display: Display) -> 
         choices = gather_all(comm, measured_rates().choice)
     if "float32" not in choices:
         return config
-    display.say(f"dtype auto: float32 (bfloat16 is not faster on rank {choices.index('float32')})")
+    logger.info(f"dtype auto: float32 (bfloat16 is not faster on rank {choices.index('float32')})")
     return config.changed(dtype="float32")
 
 
@@ -104,7 +102,7 @@ def _decisions(run: ResolvedRun, folder: RunDirectory | None) -> tuple[dict[str,
     return decided, None if folder is None else str(folder.path)
 
 
-def open_run_directory(run: ResolvedRun, display: Display, *, resume: bool, overwrite: bool = False) -> RunDirectory:
+def open_run_directory(run: ResolvedRun, *, resume: bool, overwrite: bool = False) -> RunDirectory:
     """Create or reopen the directory of `run`, and tell the launcher and the user about it."""
     folder = RunDirectory(Path(run.config.run.out or claim_run_path(run.config)))
     if resume:
@@ -114,5 +112,5 @@ def open_run_directory(run: ResolvedRun, display: Display, *, resume: bool, over
         folder.create(run.config, overwrite=overwrite)
     tell_folder(folder.path)
     if stopping := how_to_stop():
-        display.say(stopping)
+        logger.info(stopping)
     return folder

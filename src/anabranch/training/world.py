@@ -19,7 +19,6 @@ from anabranch.errors import AnabranchError, UsageError, flag, unknown_name
 from anabranch.strategies.parameter_server.onesided import ProbeResult, probe
 from anabranch.training.config.checks import check_before_launch
 from anabranch.training.config.schema import TERMS, Config, World
-from anabranch.training.progress import Display
 from anabranch.utils import gpus
 from anabranch.utils.cores import Allotment, allotment, least_share, unjoined_share
 from anabranch.utils.fields import Usual
@@ -38,6 +37,7 @@ from anabranch.utils.launch_info import (
     torch_ranks,
 )
 from anabranch.utils.notices import notice
+from anabranch.utils.status import logger
 
 ONE_NODE = frozenset({Feature.SHARED, Feature.WINDOW})  # what workers need that share all parameters, and count in turn
 SERVED = ProbeResult(False, "the strategy, or one of its options, needs a server")
@@ -157,7 +157,7 @@ def own_cores(comm: Communicator | None) -> int:
     return least_share([Allotment(*one) for one in gather_all(comm, allotment())])
 
 
-def with_server(config: Config, comm: Communicator, display: Display) -> Config:
+def with_server(config: Config, comm: Communicator) -> Config:
     """`config` with its server decided by a trial, and the workers that are left. Collective.
 
     Where windows do not do, the first rank serves instead of working.
@@ -168,12 +168,12 @@ def with_server(config: Config, comm: Communicator, display: Display) -> Config:
     _check_features(config, comm)
     copies = config.parallel.copies
     if copies > 1 and Feature.FAILURES not in comm.provides:
-        display.say(
+        logger.info(
             f"{flag('copies')} {copies} does not help here, where the first death ends the run: only Open MPI 5 under "
             "mpirun --with-ft ulfm goes on"
         )
     if config.parallel.survive and Feature.FAILURES not in comm.provides:
-        display.say("--survive needs Open MPI 5 under mpirun --with-ft ulfm: here a death ends all processes")
+        logger.info("--survive needs Open MPI 5 under mpirun --with-ft ulfm: here a death ends all processes")
     if config.parallel.server != "auto" or config.layout.hosting is None:
         return config
     if config.layout.processes < config.layout.ranks:
@@ -181,7 +181,7 @@ def with_server(config: Config, comm: Communicator, display: Display) -> Config:
     found = SERVED if config.layout.needs_server else probe(comm)
     server = "window" if found.works else f"ranks:{copies}"
     care = "the care of rank 0" if copies == 1 else f"the care of ranks 0 to {copies - 1}"
-    display.say(f"parameters in {'windows of the workers' if found.works else care}: {found.reason}")
+    logger.info(f"parameters in {'windows of the workers' if found.works else care}: {found.reason}")
     workers = (comm.size - config.layout.data_servers) // config.layout.span - (0 if found.works else copies)
     return config.changed(server=server, workers=workers)
 

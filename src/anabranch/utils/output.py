@@ -64,3 +64,9 @@ def safe_stdout() -> TextIO:
     if sys.stdout is None:
         return Path(os.devnull).open("w", encoding="utf-8")
     return cast(TextIO, SafeStream(sys.stdout))
+
+
+def print_line(text: str) -> None:
+    """Print `text` at once, with control characters escaped. A closed or full standard output is not an error."""
+    if sys.stdout is not None:
+        print(visible(text), file=safe_stdout(), flush=True)

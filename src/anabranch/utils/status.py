@@ -7,7 +7,7 @@ A thread that shows progress prints its own status lines above the progress bars
 import logging
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 
 _printers: dict[int, Callable[[str], None]] = {}  # by thread, because simulated ranks are greenlets of one thread
 
@@ -39,6 +39,11 @@ def printing_status(printer: Callable[[str], None]) -> Iterator[None]:
             _printers[thread] = previous
         else:
             del _printers[thread]
+
+
+def hiding_status() -> AbstractContextManager[None]:
+    """Discard this thread's status lines, as ranks other than the leader do."""
+    return printing_status(lambda _: None)
 
 
 @contextmanager

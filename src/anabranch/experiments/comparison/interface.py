@@ -26,6 +26,7 @@ from anabranch.experiments.output import write_page
 from anabranch.training.config.arguments import parse
 from anabranch.training.config.schema import GROUP_OF, Config
 from anabranch.utils.output import say
+from anabranch.utils.status import printing_status
 from anabranch.utils.torch_modes import with_default_modes
 
 _HINTS = get_type_hints(CompareArguments)
@@ -68,9 +69,13 @@ def compare(
 
     try:
         if given.get("timing_only"):
-            with tempfile.TemporaryDirectory() as place, as_options(data, Path(place), Path(place, TERMS)) as read:
+            with (
+                tempfile.TemporaryDirectory() as place,
+                as_options(data, Path(place), Path(place, TERMS)) as read,
+                printing_status(tell),
+            ):
                 return time_comparison(_make_arguments(read | given), tell)
-        with as_options(data, folder, folder / TERMS) as read:
+        with as_options(data, folder, folder / TERMS) as read, printing_status(tell):
             study = run_comparison(_make_arguments(read | given), folder, console, tell)
     except AnabranchError as error:
         resumes = isinstance(error, Interrupted) and not given.get("timing_only")

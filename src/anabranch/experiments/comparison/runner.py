@@ -45,7 +45,6 @@ from anabranch.training.config.tables import updated
 from anabranch.training.data import check_noted, load_data
 from anabranch.training.device import decided
 from anabranch.training.measure import ERROR
-from anabranch.training.progress import Silence, make_display
 from anabranch.training.resolve import resolve
 from anabranch.training.resume import find_changed_settings, inherit_settings
 from anabranch.training.run_directory import RunDirectory, read_json, unreadable_error
@@ -53,6 +52,7 @@ from anabranch.utils.cores import cores
 from anabranch.utils.files import make_folder, write_json
 from anabranch.utils.formatting import counted, quoted
 from anabranch.utils.signals import StopFlag
+from anabranch.utils.status import hiding_status
 from anabranch.utils.toml import dump_dataclass
 
 TERMS = "terms.json"
@@ -69,7 +69,7 @@ def run_comparison(options: CompareArguments, folder: Path, console: Console, te
     """
     RunDirectory(folder).check_no_run()
     terms, config = _make_terms(options, folder)
-    dataset = load_data(config, make_display())
+    dataset = load_data(config)
     if config.model.description.kind == "dbn" and not (terms.finetuning and dataset.outputs):
         terms, _ = _make_terms(with_likelihood_ranking(options), folder)
     _check_candidates(terms, dataset)
@@ -103,14 +103,15 @@ def time_comparison(options: CompareArguments, tell: Callable[[str], None]) -> C
     """Rank the candidates by the predicted time of their final runs, without training."""
     check_timing_options(options)
     terms, config = _make_terms(options, None)
-    dataset, cluster = load_data(config.changed(validation_fraction=0.0), make_display()), load_cluster(options.cluster)
+    dataset, cluster = load_data(config.changed(validation_fraction=0.0)), load_cluster(options.cluster)
     rows: dict[str, Row] = {}
     stages = {}
     for one in terms.contenders:
         own = parse_cell_config(one, final_cell(terms, one, terms.rate, 0, 1.0))
         own = own.changed(world="simulated", rules=terms.rules, steps=terms.steps)
         check_before_launch(own)
-        run = resolve(own, dataset, 1, Silence())
+        with hiding_status():
+            run = resolve(own, dataset, 1)
         if any(phase and phase.entry.minimises for phase in (run.training, run.finetuning)):
             rows[one.name] = {"outcome": "a line search depends on what it learns"}
         else:
@@ -122,7 +123,8 @@ def time_comparison(options: CompareArguments, tell: Callable[[str], None]) -> C
     pace = Pace(len(stages), tell)
     try:
         for name, (run, stage) in stages.items():
-            rows[name] = time_alone(run, stage, traced=False, display=Silence()).row
+            with hiding_status():
+                rows[name] = time_alone(run, stage, traced=False, progress=False).row
             pace.ended()
     except (Interrupted, KeyboardInterrupt):
         for line in by_time(rows).table.splitlines() if rows else ():
@@ -171,7 +173,7 @@ def _check_candidates(terms: Terms, dataset: Dataset) -> None:
             "or compare likelihoods by --model dbn --finetune-epochs 0."
         )
     for contender in terms.contenders:
-        resolve(parse_cell_config(contender, tuning_cell(terms, contender, terms.rate)), dataset, 1, make_display())
+        resolve(parse_cell_config(contender, tuning_cell(terms, contender, terms.rate)), dataset, 1)
 
 
 def _reconcile_terms(terms: Terms, folder: Path) -> tuple[Terms, list[str]]:
@@ -216,7 +218,8 @@ def _find_moved_data(before: Sequence[str], now: Sequence[str], folder: Path) ->
         return None
     run = RunDirectory(note_path.parent)
     config = updated(run.read_config(), {"data": {"data": there}}, str(run.config))
-    check_noted(load_data(config, Silence(), run.read_data_note()), run)
+    with hiding_status():
+        check_noted(load_data(config, run.read_data_note()), run)
     return there
 
 

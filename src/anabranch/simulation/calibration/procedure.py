@@ -20,7 +20,6 @@ from anabranch.simulation.calibration.measurements import (
 from anabranch.simulation.calibration.report import Computing, about, cluster, sentences
 from anabranch.simulation.cluster import load_cluster, to_toml
 from anabranch.training.device import measured_rates
-from anabranch.training.progress import Silence, make_display
 from anabranch.training.resolve import make_ready
 from anabranch.utils.cores import cores, disturbance
 from anabranch.utils.files import write_text
@@ -34,7 +33,7 @@ def measure_computation(how: Thoroughness, comm: Communicator, say: Say) -> Comp
     if measured_rates().choice == "bf16-mixed":
         precisions.append("bf16-mixed")
     for precision in precisions:
-        make_ready(precision, make_display(), augmented=True)
+        make_ready(precision, augmented=True)
     rows = computing(how, precisions, comm, say)
     return Computing(fit(rows), add_bandwidth(), cores(), augmentation_speed(how.grid.rounds, how.grid.seconds))
 
@@ -42,7 +41,7 @@ def measure_computation(how: Thoroughness, comm: Communicator, say: Say) -> Comp
 def measure_communication(how: Thoroughness, comm: Communicator, say: Say) -> Measurements | None:
     """Measure the communication between the ranks of `comm`. Collective; only rank 0 gets the result."""
     precision: Precision = "bf16-mixed" if share_text(comm, measured_rates().choice) == "bf16-mixed" else "float32"
-    make_ready(precision, make_display() if comm.rank == 0 else Silence())
+    make_ready(precision)
     return talking(how, precision, comm, say)
 
 
