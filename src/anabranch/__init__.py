@@ -6,7 +6,7 @@ What a program may use is here, and imported when it is looked up: `import anabr
 import importlib
 from typing import TYPE_CHECKING, Any
 
-from anabranch._aliases import ALIASES, install_aliases
+from anabranch._aliases import import_alias, install_aliases
 
 if TYPE_CHECKING:
     from anabranch.api.density import Density as Density
@@ -94,10 +94,8 @@ install_aliases()
 
 
 def __getattr__(name: str) -> Any:
-    if name in ALIASES:
-        return importlib.import_module(f"anabranch.{name}")
     if name not in _PUBLIC:
-        raise AttributeError(f"module 'anabranch' has no attribute '{name}'")
+        return import_alias(__name__, name)
     return getattr(importlib.import_module(_PUBLIC[name]), name)
 
 

@@ -9,15 +9,42 @@ from types import ModuleType
 
 ALIASES = {
     "cluster": "anabranch.simulation.cluster",
+    "cluster.compute": "anabranch.simulation.cluster.compute",
+    "cluster.description": "anabranch.simulation.cluster.description",
+    "cluster.disturbances": "anabranch.simulation.cluster.description",
+    "cluster.network": "anabranch.simulation.cluster.network",
+    "cluster.network.costs": "anabranch.simulation.cluster.network",
+    "cluster.pace": "anabranch.experiments.runner",
+    "cluster.placement": "anabranch.simulation.cluster.workers",
+    "comm.failures": "anabranch.comm.costs",
     "comparison": "anabranch.experiments.comparison",
     "comparison.result": "anabranch.experiments.comparison.result",
+    "data.origin": "anabranch.data.tensors",
+    "evaluation": "anabranch.objectives.evaluation",
+    "evaluation.partition": "anabranch.objectives.evaluation.partition",
     "fields": "anabranch.utils.fields",
+    "finished": "anabranch.api",
+    "finished.density": "anabranch.api.density",
+    "finished.predictor": "anabranch.api.predictor",
     "fitting": "anabranch",
+    "fitting.result": "anabranch.api.result",
     "fitting.spreading": "anabranch.api.spread.interface",
+    "models.convolutional.layers": "anabranch.models.convolutional.description",
+    "models.potts": "anabranch.models.rbm",
+    "options": "anabranch.training.config",
+    "options.config": "anabranch.training.config.schema",
+    "options.layout": "anabranch.training.config.parallel",
+    "options.model": "anabranch.training.config.model",
+    "options.parallel": "anabranch.training.config.parallel",
+    "server": "anabranch.strategies.parameter_server",
+    "server.update": "anabranch.strategies.parameter_server.update",
     "split": "anabranch.models.parallel",
     "split.layers": "anabranch.models.parallel.layers",
     "strategies.own_pace": "anabranch.strategies.parameter_server",
     "strategies.own_pace.hosting": "anabranch.strategies.parameter_server.hosting",
+    "strategies.own_pace.plan": "anabranch.strategies.parameter_server.plan",
+    "strategies.own_pace.replica": "anabranch.strategies.parameter_server.replica",
+    "testing.checks": "anabranch.testing.tasks",
 }
 """Each former module, relative to `anabranch`, and the module that now has its names."""
 
@@ -40,6 +67,13 @@ class _AliasImporter(MetaPathFinder, Loader):
         vars(module).update(
             __doc__=successor.__doc__, __getattr__=lambda name: getattr(successor, name), __dir__=lambda: dir(successor)
         )
+
+
+def import_alias(package: str, name: str) -> ModuleType:
+    """Return a former submodule that is looked up as an attribute of `package`, or raise `AttributeError`."""
+    if f"{package}.{name}".removeprefix("anabranch.") not in ALIASES:
+        raise AttributeError(f"module {package!r} has no attribute {name!r}")
+    return importlib.import_module(f"{package}.{name}")
 
 
 def install_aliases() -> None:

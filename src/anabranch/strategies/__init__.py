@@ -1,5 +1,8 @@
 """One file per algorithm, and the parameter server."""
 
+from types import ModuleType
+
+from anabranch._aliases import import_alias
 from anabranch.strategies.admm import ADMM
 from anabranch.strategies.allreduce import Allreduce
 from anabranch.strategies.async_local import AsyncLocal
@@ -71,3 +74,7 @@ __all__ = [
     "carry_out",
     "strategy",
 ]
+
+
+def __getattr__(name: str) -> ModuleType:
+    return import_alias(__name__, name)

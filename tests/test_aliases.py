@@ -1,0 +1,67 @@
+"""Import paths of earlier releases, which programs and pickles use, still resolve."""
+
+import importlib
+import pickle
+
+import pytest
+
+import anabranch
+from anabranch._aliases import ALIASES
+
+FORMER_NAMES = {
+    "cluster": "load_cluster",
+    "cluster.compute": "Load",
+    "cluster.description": "AugmentationSpeed Cluster Link Measured Network Nodes Speed",
+    "cluster.disturbances": "Failure Straggling",
+    "cluster.network.costs": "NetworkCosts",
+    "cluster.pace": "Pace",
+    "cluster.placement": "Placement",
+    "comm.failures": "Fate RankDied",
+    "comparison.result": "Comparison Standing",
+    "data.origin": "Origin",
+    "evaluation.partition": "LogPartition",
+    "fields": "Usual option",
+    "finished.density": "Density",
+    "finished.predictor": "Predictor",
+    "fitting": "fit",
+    "fitting.result": "Epoch Fit",
+    "fitting.spreading": "Spread _Unsynchronised Spread",
+    "models.convolutional.layers": "Convolution Dropout FullyConnected Pool",
+    "models.potts": "PottsGroups",
+    "options.config": "Config DataOptions FineTuningOptions ModelOptions RunOptions TrainingOptions",
+    "options.layout": "RankLayout",
+    "options.model": "ModelDescription",
+    "options.parallel": "ParallelOptions",
+    "server.update": "Add Descend Put",
+    "split.layers": "Divisible",
+    "strategies.own_pace": "asynchronous",
+    "strategies.own_pace.hosting": "Hosting",
+    "strategies.own_pace.plan": "Plan",
+    "strategies.own_pace.replica": "Replica",
+    "testing.checks": "BrokenContract",
+}
+
+
+@pytest.mark.parametrize("module", FORMER_NAMES)
+def test_pickles_find_classes_and_functions_at_their_former_paths(module):
+    for name in FORMER_NAMES[module].split():
+        loaded = pickle.loads(f"canabranch.{module}\n{name}\n.".encode())  # a pickle of only that reference
+        assert loaded.__name__ == name
+        assert loaded is getattr(importlib.import_module(loaded.__module__), name)
+
+
+@pytest.mark.parametrize("module", ALIASES)
+def test_former_module_lists_the_names_of_its_successor(module):
+    assert dir(importlib.import_module(f"anabranch.{module}")) == dir(importlib.import_module(ALIASES[module]))
+
+
+def test_star_import_and_attribute_access_work_on_former_modules():
+    names = {}
+    exec("from anabranch.cluster import *", names)
+    assert names["Cluster"] is anabranch.cluster.Cluster is anabranch.simulation.cluster.Cluster
+    assert anabranch.strategies.own_pace.Hosting is anabranch.strategies.Hosting
+
+
+def test_unknown_module_below_an_alias_is_not_found():
+    with pytest.raises(ModuleNotFoundError):
+        importlib.import_module("anabranch.cluster.examples")
