@@ -46,7 +46,7 @@ FORMER_NAMES = {
 def test_pickles_find_classes_and_functions_at_their_former_paths(module):
     for name in FORMER_NAMES[module].split():
         loaded = pickle.loads(f"canabranch.{module}\n{name}\n.".encode())  # a pickle of only that reference
-        assert loaded.__name__ == name
+        assert loaded.__name__ == {"_Unsynchronised": "NoSyncHook"}.get(name, name)
         assert loaded is getattr(importlib.import_module(loaded.__module__), name)
 
 
@@ -60,6 +60,10 @@ def test_star_import_and_attribute_access_work_on_former_modules():
     exec("from anabranch.cluster import *", names)
     assert names["Cluster"] is anabranch.cluster.Cluster is anabranch.simulation.cluster.Cluster
     assert anabranch.strategies.own_pace.Hosting is anabranch.strategies.Hosting
+
+
+def test_classes_of_the_same_name_are_not_confused():
+    assert importlib.import_module("anabranch.cluster.pace").Pace is anabranch.cluster.Pace
 
 
 def test_unknown_module_below_an_alias_is_not_found():

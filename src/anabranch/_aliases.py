@@ -14,7 +14,7 @@ ALIASES = {
     "cluster.disturbances": "anabranch.simulation.cluster.description",
     "cluster.network": "anabranch.simulation.cluster.network",
     "cluster.network.costs": "anabranch.simulation.cluster.network",
-    "cluster.pace": "anabranch.experiments.runner",
+    "cluster.pace": "anabranch.simulation.cluster.workers",
     "cluster.placement": "anabranch.simulation.cluster.workers",
     "comm.failures": "anabranch.comm.costs",
     "comparison": "anabranch.experiments.comparison",

@@ -59,7 +59,7 @@ def test_hooks_are_called_once_and_in_order(workers):
     assert log.events == ["begin", *(["step"] * steps + ["epoch"]) * 2, "end", "close"]
     assert [epoch.last for epoch in log.epochs] == [False, True]
     assert [len(epoch.workers) for epoch in log.epochs] == [workers] * 2
-    assert tuple(replace(epoch, workers=()) for epoch in log.epochs) == result.epochs
+    assert tuple(log.epochs) == result.epochs
 
 
 def test_callbacks_see_every_task_of_a_deep_belief_network():

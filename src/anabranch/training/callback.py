@@ -70,7 +70,7 @@ class Epoch:
     log_likelihood: float | None = None
     virtual_clock: float | None = None
     staleness: float | None = None
-    workers: tuple[Throughput, ...] = field(default=(), repr=False)
+    workers: tuple[Throughput, ...] = field(default=(), repr=False, compare=False)
 
     @classmethod
     def from_report(cls, report: EpochReport, seconds: float) -> "Epoch":
