@@ -11,7 +11,7 @@ from torch.nn import functional as F
 
 import anabranch
 from anabranch.errors import AnabranchError, UsageError
-from anabranch.training.trainer import Trainer
+from anabranch.training.model_phases import ModelWorkload
 
 OPTIONS: dict[str, Any] = {"epochs": 3, "batch_size": 10, "threads": 1, "progress": False}
 
@@ -69,6 +69,6 @@ def test_a_full_memory_is_a_sentence(monkeypatch: pytest.MonkeyPatch) -> None:
     def full(*_: object) -> None:
         raise torch.OutOfMemoryError("CUDA out of memory. Tried to allocate 3 GiB")
 
-    monkeypatch.setattr(Trainer, "_train_rank", full)
+    monkeypatch.setattr(ModelWorkload, "_train_rank", full)
     with pytest.raises(AnabranchError, match="is full: use a smaller --batch-size, or fewer workers on it"):
         anabranch.fit(network(), examples(), loss=F.cross_entropy, **OPTIONS)

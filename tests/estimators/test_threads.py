@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from anabranch import MLPClassifier
-from anabranch.estimators.notes import Notes
+from anabranch.estimators.workload import LossCurves
 
 
 @pytest.fixture(autouse=True)
@@ -22,13 +22,13 @@ def two_threads() -> Iterator[None]:
 def test_small_networks_train_on_one_thread(units: int, used: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("OMP_NUM_THREADS", raising=False)
     seen: list[int] = []
-    on_epoch = Notes.on_epoch
+    on_epoch = LossCurves.on_epoch
 
-    def noted(notes: Notes, *args: object) -> None:
+    def noted(curves: LossCurves, *args: object) -> None:
         seen.append(torch.get_num_threads())
-        on_epoch(notes, *args)  # type: ignore[arg-type]
+        on_epoch(curves, *args)  # type: ignore[arg-type]
 
-    monkeypatch.setattr(Notes, "on_epoch", noted)
+    monkeypatch.setattr(LossCurves, "on_epoch", noted)
     x, y = np.random.default_rng(0).random((100, 50)), np.arange(100) % 2
     MLPClassifier((units,), batch_size=100, random_state=0).partial_fit(x, y, classes=[0, 1])
     assert seen == [used]

@@ -10,7 +10,7 @@ from anabranch.training import journal as module
 from anabranch.training.callback import Callback
 from anabranch.training.checkpoint import CheckpointManager
 from anabranch.training.journal import RunJournal
-from anabranch.training.trainer import _paused_fraction
+from anabranch.training.model_phases import _paused_fraction
 from anabranch.utils.signals import StopFlag
 
 

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from functools import partial
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -11,17 +11,24 @@ from anabranch.comm.base import Communicator
 from anabranch.data.examples import Rows
 from anabranch.data.tensors import moved
 from anabranch.errors import DivergedError
-from anabranch.estimators.notes import Notes
 from anabranch.estimators.workers import Workers
+from anabranch.estimators.workload import EpochPrinter, EstimatorWorkload
 from anabranch.models import RBM
 from anabranch.objectives import Objective
 from anabranch.objectives.layerwise import contrastive_divergence
 from anabranch.objectives.numerics import Numerics
 from anabranch.optim import Rule
 from anabranch.seeding import derive_seed
-from anabranch.strategies import EpochReport, FixedEpochs, Strategy, Task, carry_out
+from anabranch.strategies import FixedEpochs, Shard, Strategy, Task, carry_out
+from anabranch.strategies.declaration import Capabilities
+from anabranch.training.backend import make_backend
+from anabranch.training.callback import Epoch
 from anabranch.training.device import with_products
-from anabranch.training.placed import placed
+from anabranch.training.journal import RunJournal
+from anabranch.training.plans import Phase
+from anabranch.training.pretrain import Pretraining
+from anabranch.training.trainer import Trainer
+from anabranch.training.workload import RankPhases
 from anabranch.types import Batch
 from anabranch.utils.cores import using_threads
 
@@ -32,6 +39,7 @@ class Learner:
 
     Attributes:
         strategy: of whole epochs.
+        capabilities: of the strategy.
         rule: of one step.
         workers: of whole epochs.
         batch_size: of each worker.
@@ -44,6 +52,7 @@ class Learner:
     """
 
     strategy: Strategy
+    capabilities: Capabilities
     rule: Rule
     workers: Workers
     batch_size: int
@@ -59,25 +68,18 @@ class Learner:
         return torch.zeros(self.chains, rbm.hidden, dtype=rbm.weight.dtype)
 
     def fit(
-        self, start: RBM, rows: Rows, epochs: int, seed: int, say: Callable[[RBM, EpochReport, float], None] | None
+        self, start: RBM, rows: Rows, epochs: int, seed: int, describe: Callable[[RBM, Epoch, float], str] | None
     ) -> tuple[RBM, Tensor]:
-        """What becomes of `start` in so many epochs, and the hidden states of the first worker's chains.
+        """Train a copy of `start`, and return it with the hidden states of the first worker's chains.
 
-        Raises:
-            DivergedError: its loss or weights became infinite or NaN.
+        `describe` makes the line that is printed after each epoch.
         """
-        shown = placed(rows, self.numerics.device)
-
-        def program(comm: Communicator) -> tuple[RBM, Tensor]:
-            rbm = RBM.of(start.weight, start.visible_bias, start.hidden_bias).to(self.numerics.device)
-            objective = self._objective(rbm)
-            notes = Notes(say=partial(say, rbm) if say and comm.rank == 0 else None)
-            shard = self.workers.shard(shown, comm, self.batch_size, seed, self.numerics.patterns)
-            task = Task(objective, shard, FixedEpochs(epochs), seed=derive_seed(seed, comm.rank), monitor=notes)
-            carry_out(self.strategy, task, comm, notes)
-            return rbm.cpu(), _states(objective, rbm)[: self.chains]
-
-        return self.workers.run(program, self.numerics, start, len(rows), self.batch_size)[0]
+        plan = Pretraining(self.strategy, FixedEpochs(epochs), seed=seed)
+        phase = Phase(plan, self.batch_size, self.workers.count, 0, self.capabilities, lambda: self.strategy)
+        workload = _RBMWorkload(self, phase, start, rows)
+        printer = [EpochPrinter(lambda epoch, seconds: describe(workload.rbm, epoch, seconds))] if describe else []
+        Trainer(workload, make_backend(self.workers.comm), callbacks=printer).train()
+        return workload.rbm.cpu(), _states(workload.objective, workload.rbm)[: self.chains]
 
     def step(
         self, rbm: RBM, batch: Batch, states: Tensor, velocity: Tensor | None, seed: int
@@ -89,7 +91,7 @@ class Learner:
         """
         device = self.numerics.device
         with with_products(self.numerics, rbm, len(batch), len(batch)).in_force():
-            objective = self._objective(rbm.to(device))
+            objective = self.make_objective(rbm.to(device))
         objective.start_epoch(derive_seed(derive_seed(seed, 0), 0))  # the noise of the first epoch of `fit`
         for chains in objective.state().values():
             chains.copy_(states)
@@ -103,7 +105,8 @@ class Learner:
         rbm.cpu()
         return _states(objective, rbm), None if velocity is None else velocity.cpu()
 
-    def _objective(self, rbm: RBM) -> Objective:
+    def make_objective(self, rbm: RBM) -> Objective:
+        """Return the contrastive divergence objective of `rbm`."""
         persistent = self.chains > 0
         return contrastive_divergence(
             rbm,
@@ -116,6 +119,38 @@ class Learner:
             weight_cost=self.weight_cost,
             precision=self.numerics.precision,
         )
+
+
+class _RBMWorkload(EstimatorWorkload):
+    """The workload of `BernoulliRBM.fit`. `rbm` and `objective` are those of this process's first rank."""
+
+    rbm: RBM
+    objective: Objective
+
+    def __init__(self, learner: Learner, phase: Phase[Pretraining], start: RBM, rows: Rows) -> None:
+        super().__init__(learner.workers, learner.numerics, start, rows, phase.batch, phase.plan.seed)
+        self._learner, self._phase, self._start = learner, phase, start
+
+    def _make_phases(self, comm: Communicator, journal: RunJournal) -> RankPhases:
+        rbm = RBM.of(self._start.weight, self._start.visible_bias, self._start.hidden_bias).to(self.numerics.device)
+        objective = self._learner.make_objective(rbm)
+        if comm.rank == self.workers.first:
+            self.rbm, self.objective = rbm, objective
+        shard = self.make_shard(comm, self._phase.batch, self.numerics.patterns)
+        return _RBMPhases(comm, self._phase, objective, shard, journal)
+
+
+class _RBMPhases(RankPhases):
+    def __init__(
+        self, comm: Communicator, phase: Phase[Pretraining], objective: Objective, shard: Shard, journal: RunJournal
+    ) -> None:
+        super().__init__(comm, phase, None)
+        self._objective, self._shard, self._journal = objective, shard, journal
+
+    def train(self, name: str, phase: Phase[Any], comm: Communicator) -> None:
+        plan, seed = phase.plan, derive_seed(phase.plan.seed, comm.rank)
+        task = Task(self._objective, self._shard, plan.stopping, seed=seed, name=name, monitor=self._journal)
+        carry_out(plan.strategy, task, comm, self._journal)
 
 
 def _states(objective: Objective, rbm: RBM) -> Tensor:

@@ -6,7 +6,6 @@ import torch
 from sklearn.utils.validation import check_is_fitted
 from torch import Tensor, nn
 
-from anabranch.comm.base import Communicator
 from anabranch.data import Examples
 from anabranch.data.augmentation.rows import Augmented, check_in_sight
 from anabranch.data.examples import Rows
@@ -14,7 +13,6 @@ from anabranch.errors import UsageError
 from anabranch.estimators.classifier import NetworkClassifier
 from anabranch.estimators.inputs import ImageShape, Matrix, SparseRows, as_rows, as_tensor, picture_shape, tell_range
 from anabranch.estimators.network import Auto, ClassWeight
-from anabranch.estimators.notes import Notes
 from anabranch.estimators.parameters import Arithmetic, RandomState, in_its_manner
 from anabranch.estimators.sklearn_compat import training_options, units
 from anabranch.estimators.workers import Workers
@@ -24,7 +22,7 @@ from anabranch.models.modes import eval_mode
 from anabranch.objectives.evaluation.measures import CHUNK
 from anabranch.optim import RuleName, Schedule
 from anabranch.strategies import Strategy
-from anabranch.training.build import build_network, convolutional
+from anabranch.training.build import convolutional
 from anabranch.training.config.model import ModelDescription
 from anabranch.training.config.schema import Config, DataOptions, Device, ModelOptions, Steps, World
 from anabranch.training.plans import TRAINING, training
@@ -168,9 +166,9 @@ class CNNClassifier(NetworkClassifier):
         network.shapes()  # refuses what does not fit
         return str(ModelDescription("cnn", network=network))
 
-    def _begin(self, config: Config, rows: Rows, workers: Workers, comm: Communicator, notes: Notes) -> nn.Module:  # noqa: ARG002
+    def _build_model(self, config: Config) -> nn.Module:
         self.model_ = config.model.model
-        return build_network(config.model, config.training.seed, config.training.numerics)
+        return super()._build_model(config)
 
     def _unfilled(self, dtype: torch.dtype) -> nn.Module:
         return convolutional(ModelDescription.parse(self.model_), units(self), torch.Generator(), dtype)
@@ -185,7 +183,7 @@ class CNNClassifier(NetworkClassifier):
         return Augmented(rows, ranges, self.image_shape_, config.training.seed)
 
     def _outputs_for(self, rows: Rows) -> Tensor:
-        network = self._again()
+        network = self._rebuild_network()
         with eval_mode(network):
             return torch.cat([network(batch.x) for batch in rows.chunks(CHUNK, next(network.parameters()).dtype)])
 

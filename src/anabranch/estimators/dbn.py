@@ -2,19 +2,17 @@
 
 from collections.abc import Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Any, Literal
 
 import numpy as np
 from torch import nn
 
-from anabranch.comm.base import Communicator
-from anabranch.data.examples import Rows
 from anabranch.data.ranges import is_square
 from anabranch.errors import UsageError
 from anabranch.estimators.inputs import tell_range
 from anabranch.estimators.layered import LayeredClassifier
 from anabranch.estimators.network import Auto, ClassWeight
-from anabranch.estimators.notes import Notes
 from anabranch.estimators.parameters import (
     Arithmetic,
     RandomState,
@@ -29,10 +27,11 @@ from anabranch.estimators.parameters import (
 from anabranch.estimators.rbm import BernoulliRBM
 from anabranch.estimators.sklearn_compat import learning_rate, solver, suggested
 from anabranch.estimators.workers import Workers
+from anabranch.estimators.workload import NetworkPlan
 from anabranch.models import DBN, Activation
 from anabranch.optim import RuleName, Schedule
 from anabranch.strategies import Strategy
-from anabranch.training.build import TABLE_LAYERS, build_network, with_classes
+from anabranch.training.build import TABLE_LAYERS, with_classes
 from anabranch.training.config.checks import check_pretraining
 from anabranch.training.config.model import ModelDescription
 from anabranch.training.config.phase import PhaseOptions
@@ -46,9 +45,8 @@ from anabranch.training.config.schema import (
     TrainingOptions,
     World,
 )
-from anabranch.training.placed import placed
-from anabranch.training.plans import FINE_TUNING, finetuning, pretraining
-from anabranch.training.pretrain import pretrain
+from anabranch.training.plans import FINE_TUNING, Phase, finetuning, pretraining
+from anabranch.training.supervise import Supervision
 from anabranch.utils.notices import notice
 
 _FOR_PICTURES = (500, 500, 2000)  # Hinton & Salakhutdinov 2006
@@ -240,16 +238,19 @@ class DBNClassifier(LayeredClassifier):
         PhaseOptions.of(options).check_momenta()
         return options
 
-    def _begin(self, config: Config, rows: Rows, workers: Workers, comm: Communicator, notes: Notes) -> nn.Module:
-        options, numerics = config.training, config.training.numerics
-        dbn = build_network(config.model, options.seed, numerics).to(numerics.device)
-        assert isinstance(dbn, DBN)
-        if options.epochs:
-            phase = pretraining(config)
-            plan = replace(phase.plan, strategy=chosen(self.strategy, phase.plan.strategy))
-            shard = workers.shard(placed(rows, numerics.device), comm, phase.batch, options.seed, numerics.patterns)
-            pretrain(dbn, shard, plan, comm, notes)
-        if comm.rank == workers.first:
-            self.rbms_ = [BernoulliRBM._of(rbm, options.learning_rate) for rbm in dbn.layers]
-            self.pretrain_curves_ = workers.everyones(list(notes.losses.values()))[0]
-        return with_classes(dbn, len(self.classes_), config.finetuning.finetune_dropout, options.seed)
+    def _make_plan(self, config: Config, phase: Phase[Supervision], *, warm: bool) -> NetworkPlan:
+        if warm:
+            return NetworkPlan(self._rebuild_network, None, phase)
+        layers = None
+        if config.training.epochs:
+            layers = pretraining(config)
+            layers = replace(layers, plan=replace(layers.plan, strategy=chosen(self.strategy, layers.plan.strategy)))
+
+        def make_classifier(dbn: DBN) -> nn.Module:
+            return with_classes(dbn, len(self.classes_), config.finetuning.finetune_dropout, config.training.seed)
+
+        return NetworkPlan(partial(self._build_model, config), layers, phase, make_classifier)
+
+    def _store_pretrained(self, dbn: DBN, config: Config, curves: list[list[float]]) -> None:
+        self.rbms_ = [BernoulliRBM._of(rbm, config.training.learning_rate) for rbm in dbn.layers]
+        self.pretrain_curves_ = curves

@@ -1,7 +1,7 @@
-"""Early stopping: examples that are not trained on, how many of them are classified well, and the best weights."""
+"""Early stopping: the split of the validation examples, and a network's error on them."""
 
 from dataclasses import dataclass
-from math import ceil, inf
+from math import ceil
 from typing import Any
 
 import numpy as np
@@ -15,7 +15,6 @@ from anabranch.estimators.inputs import CHUNK, Labelled
 from anabranch.kernels import Array
 from anabranch.models.modes import evaluating
 from anabranch.objectives import Outputs
-from anabranch.strategies import EpochReport
 
 
 def divided(labels: Tensor, fraction: float, random_state: Any) -> tuple[Array, Array]:
@@ -70,36 +69,3 @@ class HeldOut:
                 missed = logits.argmax(1) != batch.y if batch.y.dim() == 1 else ((logits > 0) != (batch.y > 0)).any(1)
                 wrong += int(missed.sum())
         return wrong, len(share)
-
-
-class Best:
-    """The weights after the epoch with the highest score; the first of equals.
-
-    Args:
-        network: whose weights they are.
-        score: of those that it begins with, if they count.
-
-    Attributes:
-        score: the highest, a fraction of the held-out examples.
-        scores: of all epochs.
-    """
-
-    def __init__(self, network: nn.Module, score: float = -inf) -> None:
-        self.score, self.scores = score, list[float]()
-        self._parameters = list(network.parameters())
-        self._weights = self._copied()
-
-    def on_epoch(self, report: EpochReport) -> None:
-        """The network is as the epoch has left it."""
-        self.scores.append(1 - report.error)
-        if self.scores[-1] > self.score:
-            self.score, self._weights = self.scores[-1], self._copied()
-
-    @torch.no_grad()
-    def restore(self) -> None:
-        """Have the network end in them."""
-        for parameter, best in zip(self._parameters, self._weights, strict=True):
-            parameter.copy_(best)
-
-    def _copied(self) -> list[Tensor]:
-        return [parameter.detach().clone() for parameter in self._parameters]

@@ -4,20 +4,14 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any, Literal
 
-from torch import nn
-
-from anabranch.comm.base import Communicator
-from anabranch.data.examples import Rows
 from anabranch.estimators.layered import LayeredClassifier, LayeredEstimator
 from anabranch.estimators.network import Auto, ClassWeight
-from anabranch.estimators.notes import Notes
 from anabranch.estimators.parameters import Arithmetic, RandomState, real
 from anabranch.estimators.sklearn_compat import check_left_alone, training_options, units
 from anabranch.estimators.workers import Workers
 from anabranch.models import Activation
 from anabranch.optim import Rule, RuleName, Schedule
 from anabranch.strategies import Strategy
-from anabranch.training.build import build_network
 from anabranch.training.config.model import ModelDescription
 from anabranch.training.config.schema import Config, Device, ModelOptions, Steps, World
 from anabranch.training.plans import TRAINING, training
@@ -125,9 +119,6 @@ class Perceptron(LayeredEstimator):
             beta_2=real(self, "beta_2", below=1),
             epsilon=real(self, "epsilon", positive=True),
         )
-
-    def _begin(self, config: Config, rows: Rows, workers: Workers, comm: Communicator, notes: Notes) -> nn.Module:  # noqa: ARG002
-        return build_network(config.model, config.training.seed, config.training.numerics)
 
 
 class MLPClassifier(LayeredClassifier, Perceptron):

@@ -14,13 +14,11 @@ from sklearn.base import BaseEstimator
 from sklearn.utils.validation import check_is_fitted, validate_data
 from torch import Tensor, nn
 
-from anabranch.comm.base import Communicator
 from anabranch.data.examples import Rows
 from anabranch.data.labels import weight_tensor
 from anabranch.errors import UsageError
-from anabranch.estimators.holdout import Best, HeldOut, divided
+from anabranch.estimators.holdout import HeldOut, divided
 from anabranch.estimators.inputs import Labelled, Matrix, as_tensor, fill, rows_of, tell_range, weights_of
-from anabranch.estimators.notes import Notes
 from anabranch.estimators.parameters import (
     Arithmetic,
     RandomState,
@@ -38,12 +36,20 @@ from anabranch.estimators.parameters import (
 from anabranch.estimators.persistence import Kept
 from anabranch.estimators.sklearn_compat import course, rate_name
 from anabranch.estimators.workers import Workers, workers_of
+from anabranch.estimators.workload import (
+    BestWeights,
+    EarlyStopping,
+    EpochPrinter,
+    LossCurves,
+    NetworkPlan,
+    NetworkWorkload,
+)
+from anabranch.models import DBN
 from anabranch.objectives import Outputs
 from anabranch.objectives.outputs import with_weights
 from anabranch.optim import Rule, Schedule
 from anabranch.strategies import (
     Convergence,
-    EpochReport,
     FixedEpochs,
     Patience,
     Stopping,
@@ -53,20 +59,21 @@ from anabranch.strategies import (
 from anabranch.strategies.catalogue import find
 from anabranch.strategies.declaration import capabilities_of
 from anabranch.strategies.monitor import Watch
+from anabranch.training.backend import make_backend
 from anabranch.training.build import build_network
+from anabranch.training.callback import Callback, Epoch
+from anabranch.training.checkpoint import MemoryCheckpoints
 from anabranch.training.config.defaults import TRIAL, tell_idle
 from anabranch.training.config.schema import Config, Device, ParallelOptions, World
 from anabranch.training.config.settled import settled
 from anabranch.training.device import with_device
-from anabranch.training.placed import placed
 from anabranch.training.plans import Phase
-from anabranch.training.supervise import Supervision, supervise
+from anabranch.training.supervise import Supervision
+from anabranch.training.trainer import Trainer
 from anabranch.utils.torch_modes import with_default_modes
 
 Auto = Literal["auto"]
 ClassWeight = Literal["balanced"] | dict[Any, float] | None
-Begin = Callable[[Communicator, Notes], nn.Module]
-"""Makes the network with which a worker begins."""
 
 _TOLERANCE, _PATIENCE = 1e-4, 10  # scikit-learn's tol and n_iter_no_change
 
@@ -111,10 +118,6 @@ class NetworkEstimator(Kept, BaseEstimator, ABC):
         """The parameters as options, for x [n, n_features]."""
 
     @abstractmethod
-    def _begin(self, config: Config, rows: Rows, workers: Workers, comm: Communicator, notes: Notes) -> nn.Module:
-        """The network before any training."""
-
-    @abstractmethod
     def _unfilled(self, dtype: torch.dtype) -> nn.Module:
         """A network like the one that was trained, with any weights."""
 
@@ -133,6 +136,17 @@ class NetworkEstimator(Kept, BaseEstimator, ABC):
     @abstractmethod
     def _targets(self, y: Any, workers: Workers, *, warm: bool) -> Tensor:
         """What the network is shown for y; unless it goes on `warm`, y decides its outputs."""
+
+    def _make_plan(self, config: Config, phase: Phase[Supervision], *, warm: bool) -> NetworkPlan:
+        """Return the plan that ends with `phase`. It begins with the fitted weights if `warm`, else with new ones."""
+        return NetworkPlan(self._rebuild_network if warm else partial(self._build_model, config), phase)
+
+    def _build_model(self, config: Config) -> nn.Module:
+        """Return the untrained model."""
+        return build_network(config.model, config.training.seed, config.training.numerics)
+
+    def _store_pretrained(self, dbn: DBN, config: Config, curves: list[list[float]]) -> None:
+        """Set the fitted attributes that describe pretraining."""
 
     def _weights(self, labels: Tensor, sample_weight: Any) -> Tensor | None:
         """How much each example counts, if they differ."""
@@ -176,15 +190,17 @@ class NetworkEstimator(Kept, BaseEstimator, ABC):
                 )
             if warm:
                 self._check_same(config)
-            begin: Begin = self._again if warm else partial(self._begin, config, rows, workers)
-            network, notes = self._train(config, phase, rows, workers, begin, held=held, warm=warm)
+            best = BestWeights()
+            early_stopping = EarlyStopping(held, best, warm) if held else None
+            workload = self._make_workload(config, phase, rows, workers, early_stopping, warm=warm)
+            losses = self._train(workload, config, [best] if held else [])
+            scores, best_score = workers.everyones((best.scores, best.score))[0] if held else ([], None)
         self._going_on: tuple[str, list[TaskState]] | None = None
-        losses, best = notes[0].losses[self._TASK], notes[0].best
         before = (self.loss_curve_, getattr(self, "validation_scores_", None) or []) if warm else ([], [])
-        self._take(network, [*before[0], *losses], len(losses))
-        if best:
+        self._take(workload.network, [*before[0], *losses], len(losses))
+        if held:
             self.best_loss_ = None
-            self.validation_scores_, self.best_validation_score_ = [*before[1], *best.scores], best.score
+            self.validation_scores_, self.best_validation_score_ = [*before[1], *scores], best_score
         return self
 
     def _config(self, x: Any, schedule: Schedule, workers: Workers) -> Config:
@@ -217,59 +233,45 @@ class NetworkEstimator(Kept, BaseEstimator, ABC):
         states = states if known == under else []
         made = len(states[0].errors) if states else 0
         phase = replace(phase, plan=replace(phase.plan, stopping=FixedEpochs(made + 1), by_error=False))
-        begin: Begin = partial(self._begin, config, rows, workers) if first else self._again
-        network, notes = self._train(config, phase, rows, workers, begin, states, keep=True)
-        own = notes[0].states.get(self._TASK, TaskState())
-        errors, steps = workers.everyones((own.errors, own.steps))[0]
-        own = replace(own, errors=tuple(errors), steps=steps)
-        self._going_on = under, [each.states.get(self._TASK, replace(own, tensors={})) for each in notes]
-        losses = [*([] if first else self.loss_curve_), *notes[0].losses[self._TASK]]
-        return self._take(network, losses, len(losses))
+        workload = self._make_workload(config, phase, rows, workers, warm=not first)
+        for index, rank in enumerate(workers.local_ranks):
+            workload.memories[rank] = MemoryCheckpoints({self._TASK: states[index]} if states else {})
+        losses = [*([] if first else self.loss_curve_), *self._train(workload, config)]
+        saved = [memory.saved.get(self._TASK) for memory in workload.memories.values()]
+        # Under an asynchronous strategy only rank 0 saves a state. The others resume from its epochs and steps.
+        leader = saved[0] or TaskState()
+        errors, steps = workers.everyones((leader.errors, leader.steps))[0]
+        progress = replace(leader, errors=tuple(errors), steps=steps, tensors={})
+        self._going_on = under, [state or progress for state in saved]
+        return self._take(workload.network, losses, len(losses))
 
-    def _train(
+    def _make_workload(
         self,
         config: Config,
         phase: Phase[Supervision],
         rows: Labelled,
         workers: Workers,
-        begin: Begin,
-        states: Sequence[TaskState] = (),
+        early_stopping: EarlyStopping | None = None,
         *,
-        keep: bool = False,
-        held: HeldOut | None = None,
-        warm: bool = False,
-    ) -> tuple[nn.Module, list[Notes]]:
-        """The network as the first worker has it in the end, or at its best on examples `held` out; what all noted."""
-        numerics = config.training.numerics
+        warm: bool,
+    ) -> NetworkWorkload:
         workers.check(phase.plan.strategy)
-        shown = placed(self._shown(rows, config), numerics.device)
-        few = len(rows) < TRIAL or workers.sizes  # a part may have few of the classes
+        few = len(rows) < TRIAL or workers.sizes  # a partition may have only a few of the classes
         watch = None if few or phase.plan.loss or rows.labels is None else self._watch(config, rows.labels, phase)
+        plan = self._make_plan(config, replace(phase, plan=replace(phase.plan, watch=watch)), warm=warm)
+        return NetworkWorkload(plan, workers, config, self._shown(rows, config), early_stopping)
 
-        def program(comm: Communicator) -> tuple[nn.Module, Notes]:
-            restored = {self._TASK: states[comm.rank - workers.first]} if states else None
-            notes = Notes(restored=restored, keep=keep, say=self._say if self.verbose and not comm.rank else None)
-            network = begin(comm, notes).to(numerics.device)
-            shard = workers.shard(shown, comm, phase.batch, config.training.seed, numerics.weights)
-            share = (0, 1) if workers.sizes else (comm.rank, comm.size)
-            measure = partial(held.errors, network, *share) if held else None
-            if held and comm.rank == workers.first:
-                own = held.errors(network)
-                wrong, examples = np.sum(workers.everyones(own), 0).tolist() if workers.sizes else own
-                notes.best = Best(network, 1 - wrong / examples) if warm else Best(network)
-            plan = phase.plan if comm.rank else replace(phase.plan, watch=watch)
-            supervise(network, shard, plan, comm, notes, self._TASK, held_out=measure)
-            if notes.best:
-                notes.best.restore()
-            return network.cpu(), notes
-
-        with torch.device("meta"):
-            outline = build_network(config.model, 0, numerics)
-        results = workers.run(program, numerics, outline, len(rows), phase.batch)
-        network, first = results[0]
-        workers.share(network.state_dict().values())
-        first.losses = workers.everyones(first.losses)[0]
-        return network, [notes for _, notes in results]
+    def _train(self, workload: NetworkWorkload, config: Config, callbacks: Sequence[Callback] = ()) -> list[float]:
+        """Train, give all processes the network of rank 0, and return the losses of the supervised epochs."""
+        workers, curves = workload.workers, LossCurves()
+        printer = [EpochPrinter(self._describe_epoch)] if self.verbose else []
+        Trainer(workload, make_backend(workers.comm), callbacks=[curves, *callbacks, *printer]).train()
+        workers.share(workload.network.state_dict().values())
+        losses = workers.everyones(curves.losses)[0]
+        supervised = losses.pop(self._TASK)
+        if workload.pretrained is not None:
+            self._store_pretrained(workload.pretrained, config, list(losses.values()))
+        return supervised
 
     def _take(self, network: nn.Module, losses: list[float], epochs: int) -> Self:
         self.coefs_, self.intercepts_ = weights_of(network)
@@ -302,8 +304,8 @@ class NetworkEstimator(Kept, BaseEstimator, ABC):
         """Of the RMS error, whose fall ends training; None where nothing does."""
         return real_or_none(self, "tol") if self.n_iter_no_change is None or self.tol is not None else _TOLERANCE
 
-    def _again(self, *_: object) -> nn.Module:
-        """The network that the attributes describe."""
+    def _rebuild_network(self) -> nn.Module:
+        """Return a network with the fitted weights."""
         network = self._unfilled(as_tensor(self.intercepts_[0]).dtype)
         fill(network, self.coefs_, self.intercepts_)
         return network
@@ -336,9 +338,9 @@ class NetworkEstimator(Kept, BaseEstimator, ABC):
         asked = None if self.batch_size == "auto" else whole(self, "batch_size", 1)
         return None if asked is None else fitting(asked, workers.examples(examples), workers.count)
 
-    def _say(self, report: EpochReport, seconds: float) -> None:
-        what = f"{report.task}, epoch {report.epoch + 1}: {report.quantity} {report.error:.4g}"
-        print(f"[{type(self).__name__}] {what}, {seconds:.2f} s", flush=True)
+    def _describe_epoch(self, epoch: Epoch, seconds: float) -> str:
+        result = f"{epoch.task}, epoch {epoch.number}: {epoch.quantity} {epoch.error:.4g}"
+        return f"[{type(self).__name__}] {result}, {seconds:.2f} s"
 
     def __sklearn_tags__(self) -> Any:
         tags = super().__sklearn_tags__()

@@ -40,8 +40,9 @@ from anabranch.objectives.evaluation.likelihood import scores, top_partition
 from anabranch.objectives.evaluation.partition import RUNS, STEPS, LogPartition
 from anabranch.objectives.likelihood import start_at
 from anabranch.optim import Rule
-from anabranch.strategies import EpochReport, SampledAveraging, Strategy, strategy
+from anabranch.strategies import SampledAveraging, Strategy, strategy
 from anabranch.strategies.catalogue import Options
+from anabranch.training.callback import Epoch
 from anabranch.training.config.schema import BiasStart, Config, Device, TrainingOptions, World
 from anabranch.training.device import using_device, with_device
 from anabranch.utils.cores import using_threads
@@ -167,8 +168,8 @@ class BernoulliRBM(ClassNamePrefixFeaturesOutMixin, TransformerMixin, Kept, Base
             rbm = self._initial(chance, x)
             states = learner.silent(rbm)
             if epochs:
-                say = partial(self._announce, x) if self.verbose else None
-                rbm, states = learner.fit(rbm, rows_of(x), epochs, draw_seed(chance), say)
+                describe = partial(self._describe_epoch, x) if self.verbose else None
+                rbm, states = learner.fit(rbm, rows_of(x), epochs, draw_seed(chance), describe)
             workers.share([states])
         return self._take(rbm, states, None)
 
@@ -280,10 +281,10 @@ class BernoulliRBM(ClassNamePrefixFeaturesOutMixin, TransformerMixin, Kept, Base
         parts = zip(rows_of(x).chunks(CHUNK, rbm.weight.dtype), torch.split(units, CHUNK), strict=True)
         return torch.cat([rbm.pseudo_likelihood_at(batch.x, unit) for batch, unit in parts]).numpy()
 
-    def _announce(self, x: Any, rbm: RBM, report: EpochReport, seconds: float) -> None:
+    def _describe_epoch(self, x: Any, rbm: RBM, epoch: Epoch, seconds: float) -> str:
         score = float(self._scores(RBM.of(*(p.cpu() for p in rbm.parameters())), x).mean())
         name = type(self).__name__
-        print(f"[{name}] Iteration {report.epoch + 1}, pseudo-likelihood = {score:.2f}, time = {seconds:.2f}s")
+        return f"[{name}] Iteration {epoch.number}, pseudo-likelihood = {score:.2f}, time = {seconds:.2f}s"
 
     def _learner(self, examples: int, dtype: np.dtype[Any], workers: Workers) -> Learner:
         name, batch = strategy_name(self.strategy), whole(self, "batch_size", 1)
@@ -303,6 +304,7 @@ class BernoulliRBM(ClassNamePrefixFeaturesOutMixin, TransformerMixin, Kept, Base
             centred=centred,
             temperatures=temperatures,
             strategy=workers.check(chosen(self.strategy, named)),
+            capabilities=config.capabilities(name),
             rule=rule,
             workers=workers,
             batch_size=fitting(batch, workers.examples(examples), workers.count),

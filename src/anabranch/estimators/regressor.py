@@ -57,8 +57,8 @@ class MLPRegressor(RegressorMixin, Perceptron):
     def _take(self, network: nn.Module, losses: list[float], epochs: int) -> Self:
         return super()._take(_rescaled(network, self.target_scale_, self.target_mean_), losses, epochs)
 
-    def _again(self, *_: object) -> nn.Module:
-        return _rescaled(super()._again(), 1 / self.target_scale_, -self.target_mean_ / self.target_scale_)
+    def _rebuild_network(self) -> nn.Module:
+        return _rescaled(super()._rebuild_network(), 1 / self.target_scale_, -self.target_mean_ / self.target_scale_)
 
     def __sklearn_tags__(self) -> Any:
         tags = super().__sklearn_tags__()

@@ -1,7 +1,7 @@
 """The workers that train an estimator: simulated ones, or the processes of a group."""
 
 import re
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from typing import Any, TypeVar
@@ -12,7 +12,6 @@ from torch import Tensor, nn
 from anabranch.comm.base import Communicator, Feature
 from anabranch.comm.multiplexed import carried_by
 from anabranch.comm.processes import PROCESSES, joined
-from anabranch.comm.staging import reaching
 from anabranch.comm.tensors import gather_all, share_tensors
 from anabranch.data import Examples
 from anabranch.data.examples import Rows
@@ -20,14 +19,11 @@ from anabranch.data.sketch import ROWS, Sketch, sketch
 from anabranch.errors import DataError, UsageError
 from anabranch.estimators.inputs import rows_of
 from anabranch.estimators.parameters import RandomState, seed_of, whole
-from anabranch.objectives.numerics import Numerics
 from anabranch.strategies import Shard, Strategy
 from anabranch.strategies.declaration import capabilities_of
-from anabranch.training.backend import make_backend
 from anabranch.training.config.schema import Config, ParallelOptions, World
-from anabranch.training.device import using_device, with_products
+from anabranch.training.device import using_device
 from anabranch.training.partitions import check_partitioned, check_uncarried, partition_sizes
-from anabranch.training.setup import share_products
 from anabranch.training.world import check_started, joins_nobody, own_cores, with_world
 from anabranch.utils.cores import useful_threads
 from anabranch.utils.launch_info import group_ranks, in_pool, on_its_own, started_ranks, torch_ranks
@@ -60,9 +56,14 @@ class Workers:
         return cls(1, shuffle=False, cores=own_cores(None))
 
     @property
+    def local_ranks(self) -> range:
+        """The ranks of the workers in this process."""
+        return carried_by(self.comm.rank, self.comm.size, self.count) if self.comm else range(self.count)
+
+    @property
     def first(self) -> int:
         """The first worker of this process."""
-        return carried_by(self.comm.rank, self.comm.size, self.count).start if self.comm else 0
+        return self.local_ranks.start
 
     @property
     def carried(self) -> bool:
@@ -136,19 +137,6 @@ class Workers:
         """As `anabranch.fit` chooses them, but no more than the program has given torch."""
         parameters = sum(p.numel() for p in model.parameters())
         return min(useful_threads(parameters, batch, self.cores), torch.get_num_threads())
-
-    def run(
-        self, program: Callable[[Communicator], R], numerics: Numerics, model: nn.Module, examples: int, batch: int
-    ) -> list[R]:
-        """What `program`, which trains such a `model` on this process's `examples`, returns on each of its workers."""
-        products = with_products(numerics, model, self.examples(examples), batch).products
-        if self.comm and numerics.products == "auto":
-            products = share_products(self.comm, products)
-        with replace(numerics, products=products).in_force():
-            threads = 1 if self.carried else self.threads(model, batch)
-            return make_backend(self.comm).run(
-                lambda comm: program(reaching(comm, numerics.device)), self.count, threads
-            )
 
 
 @contextmanager

@@ -23,8 +23,9 @@ from anabranch.simulation.stage import ClusterBackend
 from anabranch.strategies import EpochReport, Silent, Task, TaskState, carry_out
 from anabranch.strategies.shard import Renewed, Shard, rows_in, taken_each
 from anabranch.training.build import outlined
-from anabranch.training.callback import Epoch, TaskInfo
+from anabranch.training.callback import Callback, Epoch, TaskInfo
 from anabranch.training.data_servers import Prefetcher, prefetched, with_data_servers
+from anabranch.training.model_phases import ResolvedPhases
 from anabranch.training.plans import FINE_TUNING, Phase
 from anabranch.training.pretrain import CHUNK, Pretraining, layer_name, layer_seed
 from anabranch.training.progress import Display
@@ -32,6 +33,7 @@ from anabranch.training.replica import divided
 from anabranch.training.run import ResolvedRun, living
 from anabranch.training.supervise import supervised_seed
 from anabranch.training.trainer import Trainer
+from anabranch.training.workload import RunPhases, Summary, Workload
 from anabranch.types import Batch, Step
 
 # What the ranks of a replica tell each other between the layers of a DBN, in virtual time and without the mathematics.
@@ -155,7 +157,7 @@ class Timekeeper(Silent):
         self._meet()
         return 0
 
-    def save(self, state: TaskState, comm: Communicator) -> None:  # noqa: ARG002
+    def save(self, state: TaskState, comm: Communicator) -> None:
         """Nothing is written; likewise."""
         self._meet()
 
@@ -192,50 +194,80 @@ def check_timing_only(run: ResolvedRun) -> None:
 
 
 @dataclass(frozen=True)
+class TimingWorkload:
+    """The `Workload` that runs a run's tasks with objectives that only charge their cost."""
+
+    run: ResolvedRun
+    backend: ClusterBackend
+    display: Display
+
+    @property
+    def ranks(self) -> int:
+        return self.run.ranks
+
+    @property
+    def threads(self) -> int:
+        return self.run.threads
+
+    def run_rank(self, comm: Communicator, callbacks: Sequence[Callback], run_phases: RunPhases) -> Summary | None:
+        def time_rank(trainers: Communicator, prefetcher: Prefetcher | None) -> Summary:
+            phases = TimingPhases(self, trainers, prefetcher)
+            run_phases(phases)
+            living(self.run, trainers, self.run.servers).barrier()
+            return {"tasks": phases.timekeeper.tasks}
+
+        return with_data_servers(comm, self.run, self.make_rows, time_rank)
+
+    def make_rows(self, comm: Communicator) -> Rows:
+        run = self.run
+        example = run.dataset.train.take(torch.arange(1), run.numerics.weights) if run.data_servers else None
+        return self.backend.wrap_rows(Lengths(len(run.dataset.train), example), comm)
+
+
+class TimingPhases(ResolvedPhases):
+    """One rank's tasks in each phase, without the mathematics."""
+
+    def __init__(self, workload: TimingWorkload, comm: Communicator, prefetcher: Prefetcher | None) -> None:
+        run = workload.run
+        self._replica, team = divided(comm, run.span) if run.span > 1 else (comm.alone(), comm)
+        super().__init__(run, team)
+        self._backend, self._make_rows, self._prefetcher = workload.backend, workload.make_rows, prefetcher
+        self.timekeeper = Timekeeper(comm, self._replica, workload.display if comm.rank == 0 else Display())
+
+    def train(self, name: str, phase: Phase[Any], comm: Communicator) -> None:
+        run, plan = self._run, phase.plan
+        rows = prefetched(self._make_rows(comm), self._prefetcher)
+        shard = Shard.at(rows, comm, phase.servers, phase.batch, run.seed, run.numerics.weights)
+        task_names = [task for task in self._backend.stage.loads if (task == FINE_TUNING) == (name == FINE_TUNING)]
+        for number, task_name in enumerate(task_names):
+            pretrains = isinstance(plan, Pretraining)
+            seed = layer_seed(plan, number, shard.rank) if pretrains else supervised_seed(plan.seed, shard.rank)
+            objective = self._backend.wrap_objective(self._make_objective(task_name), task_name, comm)
+            task = Task(objective, shard, plan.stopping, seed=seed, name=task_name, monitor=self.timekeeper)
+            carry_out(plan.strategy, task, comm, self.timekeeper)
+            if self._replica.size > 1:
+                shard = passed_up(run, task_name, self._replica, shard)
+
+    def _make_objective(self, task: str) -> Objective:
+        if self._replica.size > 1:
+            return uncomputed_part(self._run, task, self._replica)
+        load, numerics = self._backend.stage.loads[task], self._run.numerics
+        vectors = pattern_dtype(numerics.precision)
+        return Uncomputed(load.parameters, numerics.weights, load.buffers, load.matrices, vectors, load.shapes)
+
+
+@dataclass(frozen=True)
 class TimingTrainer(Trainer):
     """A `Trainer` on a `ClusterBackend` whose objectives charge their cost without computing anything.
 
     Its summary has only "tasks", with the name, epochs and virtual seconds of each.
     """
 
+    run: ResolvedRun
     backend: ClusterBackend = field(kw_only=True)
 
     def __post_init__(self) -> None:
         check_timing_only(self.run)
 
-    def _start_rank(self, comm: Communicator) -> dict[str, Any] | None:
-        return with_data_servers(comm, self.run, self._rows, self._train_rank)
-
-    def _train_rank(self, comm: Communicator, prefetcher: Prefetcher | None) -> dict[str, Any]:
-        run, loads = self.run, self.backend.stage.loads
-        replica, team = divided(comm, run.span) if run.span > 1 else (comm.alone(), comm)
-        timekeeper = Timekeeper(comm, replica, self.display if comm.rank == 0 else Display())
-
-        def train_phase(phase_name: str, phase: Phase[Any], group: Communicator) -> None:
-            rows, plan = prefetched(self._rows(group), prefetcher), phase.plan
-            shard = Shard.at(rows, group, phase.servers, phase.batch, run.seed, run.numerics.weights)
-            names = [name for name in loads if (name == FINE_TUNING) == (phase_name == FINE_TUNING)]
-            for number, name in enumerate(names):
-                pretrains = isinstance(plan, Pretraining)
-                seed = layer_seed(plan, number, shard.rank) if pretrains else supervised_seed(plan.seed, shard.rank)
-                objective = self.backend.wrap_objective(self._make_objective(name, replica), name, group)
-                task = Task(objective, shard, plan.stopping, seed=seed, name=name, monitor=timekeeper)
-                carry_out(plan.strategy, task, group, timekeeper)
-                if replica.size > 1:
-                    shard = passed_up(run, name, replica, shard)
-
-        self._run_phases(team, train_phase)
-        living(run, comm, run.servers).barrier()
-        return {"tasks": timekeeper.tasks}
-
-    def _rows(self, comm: Communicator) -> Rows:
-        run = self.run
-        example = run.dataset.train.take(torch.arange(1), run.numerics.weights) if run.data_servers else None
-        return self.backend.wrap_rows(Lengths(len(run.dataset.train), example), comm)
-
-    def _make_objective(self, task: str, replica: Communicator) -> Objective:
-        if replica.size > 1:
-            return uncomputed_part(self.run, task, replica)
-        load, numerics = self.backend.stage.loads[task], self.run.numerics
-        vectors = pattern_dtype(numerics.precision)
-        return Uncomputed(load.parameters, numerics.weights, load.buffers, load.matrices, vectors, load.shapes)
+    def _make_workload(self) -> Workload:
+        return TimingWorkload(self.run, self.backend, self.display)

@@ -11,7 +11,7 @@ import json
 import shutil
 import time
 from collections.abc import Callable
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -134,6 +134,24 @@ class CheckpointManager:
         self._saved_at = time.monotonic()
         if warn_if_slow and state.position and self._saved_at - began > max(1.0, self._interval / 4):
             notice("checkpoints take more than a fifth of the time: raise the option checkpoint-seconds.")
+
+
+@dataclass(frozen=True)
+class MemoryCheckpoints:
+    """One rank's task states, kept in memory between two calls of an estimator's `partial_fit`.
+
+    Attributes:
+        restored: The states from which tasks resume, by task name.
+        saved: The last state of each task that has saved one. Under an asynchronous strategy, only rank 0 does.
+    """
+
+    restored: dict[str, TaskState] = field(default_factory=dict)
+    saved: dict[str, TaskState] = field(default_factory=dict)
+
+    def save(self, task: str, state: TaskState) -> None:
+        """Keep a copy of `state`, because a strategy may still average its replicas after the last epoch."""
+        tensors = {name: tensor.to("cpu", copy=True) for name, tensor in state.tensors.items()}
+        self.saved[task] = replace(state, tensors=tensors)
 
 
 def _publish(partial: Path, final: Path) -> None:

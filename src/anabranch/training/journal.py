@@ -15,7 +15,7 @@ from anabranch.comm.base import Communicator, Json
 from anabranch.errors import UsageError
 from anabranch.strategies import EpochReport, Silent, TaskState, Throughput
 from anabranch.training.callback import Callback, Epoch, TaskInfo
-from anabranch.training.checkpoint import TIME_LIMIT, CheckpointManager, Progress
+from anabranch.training.checkpoint import TIME_LIMIT, CheckpointManager, MemoryCheckpoints, Progress
 from anabranch.training.polling import Polls
 from anabranch.training.record import Extent, Recorder
 from anabranch.training.trackers import TimeLimit
@@ -36,6 +36,7 @@ class RunJournal(Silent):
         make_leader_callbacks: Creates the callbacks that only the leader has, because they open files or connections.
         virtual: Whether to record the communicator's virtual time.
         collect_throughput: Whether all ranks report their working and waiting time after each epoch.
+        memory: Restores and saves task states in place of the files of `checkpoints`.
 
     Attributes:
         finished: Summaries of the finished tasks: task, epochs, quantity, error, examples, seconds.
@@ -54,7 +55,9 @@ class RunJournal(Silent):
         *,
         virtual: bool = False,
         collect_throughput: bool = False,
+        memory: MemoryCheckpoints | None = None,
     ) -> None:
+        self._memory = memory
         self._leads, self._checkpoints, self._stop = comm.rank == 0, checkpoints, stop
         self._shared_callbacks, self._make_leader_callbacks = callbacks, make_leader_callbacks
         self._clock = comm.clock if virtual else None
@@ -108,6 +111,8 @@ class RunJournal(Silent):
         return any(summary["task"] == task for summary in self.finished)
 
     def restored(self, task: str) -> TaskState | None:
+        if self._memory:
+            return self._memory.restored.get(task)
         checkpoint = self._checkpoints.restored
         return checkpoint.state if checkpoint and self._running.get("task") == task else None
 
@@ -232,6 +237,8 @@ class RunJournal(Silent):
         offstage(comm).allreduce(requests, "max")
 
     def save(self, state: TaskState, comm: Communicator) -> None:
+        if self._memory:
+            self._memory.save(self._task.name, state)
         if self._checkpoints.folder is None:
             return
         virtual = virtual_time(comm) if self._clock else None

@@ -1,0 +1,249 @@
+"""The workloads that estimators give to the `Trainer`, and the callbacks that observe them."""
+
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Sequence
+from contextlib import closing
+from dataclasses import dataclass, replace
+from functools import partial
+from math import inf
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from anabranch.comm.base import Communicator
+from anabranch.comm.staging import reaching
+from anabranch.data.examples import Rows
+from anabranch.estimators.holdout import HeldOut
+from anabranch.estimators.workers import Workers
+from anabranch.models import DBN
+from anabranch.objectives.numerics import Numerics
+from anabranch.strategies import Shard
+from anabranch.training.build import build_network
+from anabranch.training.callback import Callback, Epoch, TaskInfo
+from anabranch.training.checkpoint import CheckpointManager, MemoryCheckpoints
+from anabranch.training.config.schema import Config
+from anabranch.training.device import with_products
+from anabranch.training.journal import RunJournal
+from anabranch.training.placed import placed
+from anabranch.training.plans import Phase
+from anabranch.training.pretrain import pretrain
+from anabranch.training.setup import share_products
+from anabranch.training.supervise import Supervision, supervise
+from anabranch.training.workload import RankPhases, RunPhases, Summary
+from anabranch.utils.signals import StopFlag
+
+
+class LossCurves(Callback):
+    """A callback that records the training loss of each epoch in `losses`, by task name."""
+
+    def __init__(self) -> None:
+        self.losses: dict[str, list[float]] = {}
+
+    def on_epoch(self, epoch: Epoch) -> None:
+        self.losses.setdefault(epoch.task, []).append(epoch.loss)
+
+
+class EpochPrinter(Callback):
+    """A callback that prints the line `describe(epoch, seconds)` after each epoch, given the time that it took."""
+
+    def __init__(self, describe: Callable[[Epoch, float], str]) -> None:
+        self._describe, self._began = describe, time.monotonic()
+
+    def on_task_begin(self, task: TaskInfo) -> None:
+        self._began = time.monotonic()
+
+    def on_epoch(self, epoch: Epoch) -> None:
+        print(self._describe(epoch, time.monotonic() - self._began), flush=True)
+        self._began = time.monotonic()
+
+
+class BestWeights(Callback):
+    """A callback that keeps the weights of the first epoch with the highest validation score.
+
+    It ignores the epochs before `track` is called, which are those of pretraining.
+
+    Attributes:
+        score: The highest score.
+        scores: The score of each epoch.
+    """
+
+    def __init__(self) -> None:
+        self.score, self.scores = -inf, list[float]()
+        self._parameters: list[nn.Parameter] = []
+        self._weights: list[Tensor] = []
+
+    def track(self, network: nn.Module, score: float) -> None:
+        """Start to follow `network`, whose current weights have this score."""
+        self._parameters = list(network.parameters())
+        self._keep(score)
+
+    def on_epoch(self, epoch: Epoch) -> None:
+        if self._parameters:
+            self.scores.append(1 - epoch.error)
+            if self.scores[-1] > self.score:
+                self._keep(self.scores[-1])
+
+    @torch.no_grad()
+    def restore(self) -> None:
+        """Copy the best weights back into the network."""
+        for parameter, best in zip(self._parameters, self._weights, strict=True):
+            parameter.copy_(best)
+
+    def _keep(self, score: float) -> None:
+        self.score, self._weights = score, [parameter.detach().clone() for parameter in self._parameters]
+
+
+class EstimatorWorkload(ABC):
+    """A `Workload` on data in memory, in which every rank is a worker and nothing is written.
+
+    All processes must create it together, because they agree on how to multiply matrices.
+
+    Args:
+        workers: The workers that train.
+        numerics: The arithmetic and the device.
+        outline: A model of the right size, from which the threads and the matrix products are chosen.
+        rows: This process's training examples.
+        batch: The batch size of one worker.
+        seed: The seed of the examples' order.
+
+    Attributes:
+        memories: The task states of this process's ranks, by rank, if they are kept.
+    """
+
+    def __init__(
+        self, workers: Workers, numerics: Numerics, outline: nn.Module, rows: Rows, batch: int, seed: int
+    ) -> None:
+        products = with_products(numerics, outline, workers.examples(len(rows)), batch).products
+        if workers.comm and numerics.products == "auto":
+            products = share_products(workers.comm, products)
+        self.workers, self.numerics = workers, replace(numerics, products=products)
+        self.ranks, self.threads = workers.count, 1 if workers.carried else workers.threads(outline, batch)
+        self.memories: dict[int, MemoryCheckpoints] = {}
+        self._rows, self._seed = placed(rows, numerics.device), seed
+
+    def run_rank(self, comm: Communicator, callbacks: Sequence[Callback], run_phases: RunPhases) -> Summary:
+        """Train on one rank. The summary is empty, because the estimator reads the workload and its callbacks."""
+        with self.numerics.in_force():
+            comm = reaching(comm, self.numerics.device)
+            no_files = CheckpointManager(None, comm.rank, dict, inf)
+            memory = self.memories.get(comm.rank)
+            with closing(RunJournal(comm, no_files, StopFlag(), callbacks, memory=memory)) as journal:
+                run_phases(self._make_phases(comm, journal))
+        return {}
+
+    def make_shard(self, comm: Communicator, batch: int, dtype: torch.dtype) -> Shard:
+        """Return this rank's shard of the training examples."""
+        return self.workers.shard(self._rows, comm, batch, self._seed, dtype)
+
+    @abstractmethod
+    def _make_phases(self, comm: Communicator, journal: RunJournal) -> RankPhases:
+        """Build one rank's model, and return its phases."""
+
+
+@dataclass(frozen=True)
+class NetworkPlan:
+    """The model and the phases of a classifier or regressor.
+
+    Attributes:
+        make_model: Returns the model with which a rank begins.
+        training: As in `RankPhases`.
+        finetuning: As in `RankPhases`.
+        make_classifier: Turns a DBN into the network that is fine-tuned. None if the model is that network already.
+    """
+
+    make_model: Callable[[], nn.Module]
+    training: Phase[Any] | None
+    finetuning: Phase[Supervision] | None = None
+    make_classifier: Callable[[DBN], nn.Module] | None = None
+
+
+@dataclass(frozen=True)
+class EarlyStopping:
+    """The validation examples of a fit, and the callback that keeps its best weights.
+
+    Attributes:
+        held_out: The examples that are not trained on.
+        best: The callback, which must be given to the `Trainer`.
+        warm: Whether the initial weights compete with those of the epochs.
+    """
+
+    held_out: HeldOut
+    best: BestWeights
+    warm: bool
+
+
+class NetworkWorkload(EstimatorWorkload):
+    """The workload of a classifier or regressor.
+
+    Attributes:
+        network: The trained network of this process's first rank.
+        pretrained: That rank's DBN before fine-tuning, if the plan begins with one.
+    """
+
+    network: nn.Module
+    pretrained: DBN | None = None
+
+    def __init__(
+        self, plan: NetworkPlan, workers: Workers, config: Config, rows: Rows, early_stopping: EarlyStopping | None
+    ) -> None:
+        supervised, numerics = plan.finetuning or plan.training, config.training.numerics
+        assert supervised is not None
+        with torch.device("meta"):
+            outline = build_network(config.model, 0, numerics)
+        super().__init__(workers, numerics, outline, rows, supervised.batch, config.training.seed)
+        self.plan, self.early_stopping = plan, early_stopping
+
+    def _make_phases(self, comm: Communicator, journal: RunJournal) -> RankPhases:
+        return _NetworkPhases(self, comm, journal)
+
+
+class _NetworkPhases(RankPhases):
+    def __init__(self, workload: NetworkWorkload, comm: Communicator, journal: RunJournal) -> None:
+        plan = workload.plan
+        training, finetuning = (
+            phase and replace(phase, workers=comm.size, servers=0) for phase in (plan.training, plan.finetuning)
+        )
+        super().__init__(comm, training, finetuning)
+        self._workload, self._journal, self._is_first = workload, journal, comm.rank == workload.workers.first
+        self._model = plan.make_model().to(workload.numerics.device)
+
+    def train(self, name: str, phase: Phase[Any], comm: Communicator) -> None:
+        if isinstance(phase.plan, Supervision):
+            self._supervise(name, phase, comm)
+        else:
+            assert isinstance(self._model, DBN)
+            shard = self._workload.make_shard(comm, phase.batch, self._workload.numerics.patterns)
+            pretrain(self._model, shard, phase.plan, comm, self._journal)
+
+    def finish_pretraining(self) -> None:
+        if make_classifier := self._workload.plan.make_classifier:
+            assert isinstance(self._model, DBN)
+            if self._is_first:
+                self._workload.pretrained = self._model
+            self._model = make_classifier(self._model).to(self._workload.numerics.device)
+
+    def _supervise(self, name: str, phase: Phase[Supervision], comm: Communicator) -> None:
+        workload, network, stopping = self._workload, self._model, self._workload.early_stopping
+        shard = workload.make_shard(comm, phase.batch, workload.numerics.weights)
+        measure = None
+        if stopping:
+            share = (0, 1) if workload.workers.sizes else (comm.rank, comm.size)
+            measure = partial(stopping.held_out.errors, network, *share)
+            score = self._score(stopping.held_out) if stopping.warm and self._is_first else -inf
+            if comm.rank == 0:
+                stopping.best.track(network, score)
+        plan = replace(phase.plan, watch=None) if comm.rank else phase.plan
+        supervise(network, shard, plan, comm, self._journal, name, held_out=measure)
+        if stopping and comm.rank == 0:
+            stopping.best.restore()
+        if self._is_first:
+            workload.network = network.cpu()
+
+    def _score(self, held_out: HeldOut) -> float:
+        """Return the validation score of the current weights. Collective if the data are partitioned."""
+        workers, local = self._workload.workers, held_out.errors(self._model)
+        wrong, examples = np.sum(workers.everyones(local), 0).tolist() if workers.sizes else local
+        return float(1 - wrong / examples)

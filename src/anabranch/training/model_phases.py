@@ -1,0 +1,298 @@
+"""The workload of a resolved run: each rank's model, data and journal, its phases, and the results."""
+
+import math
+import time
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Any
+
+import torch
+
+from anabranch.comm.abilities import offstage, virtual_time
+from anabranch.comm.base import Communicator
+from anabranch.comm.staging import reaching
+from anabranch.comm.tensors import share_tensors
+from anabranch.data.examples import Rows
+from anabranch.errors import AnabranchError, PeerLost, flag
+from anabranch.models import DBN
+from anabranch.models.parallel.network import SplitNetwork
+from anabranch.models.state import ModuleState, unfreeze_trained
+from anabranch.objectives.evaluation.classification import AgainstGuessing, loss_of_guessing
+from anabranch.objectives.sharing import share_state
+from anabranch.strategies import Hosting, Shard, Strategy
+from anabranch.strategies.admm_parts import memory
+from anabranch.strategies.declaration import capabilities_of
+from anabranch.strategies.task_state import OBJECTIVE
+from anabranch.training.backend import Backend
+from anabranch.training.callback import Callback
+from anabranch.training.checkpoint import CheckpointManager
+from anabranch.training.conclusion import conclude_run, move_to_cpu
+from anabranch.training.config.defaults import TRIAL
+from anabranch.training.config.phase import PhaseOptions
+from anabranch.training.data import same_data
+from anabranch.training.data_servers import Prefetcher, examples, prefetched, with_data_servers
+from anabranch.training.divided import Divided
+from anabranch.training.evaluator import EpochEvaluation, Evaluator
+from anabranch.training.eventfiles import EventFiles
+from anabranch.training.journal import RunJournal
+from anabranch.training.placed import placed
+from anabranch.training.plans import FINE_TUNING, TRAINING, Phase
+from anabranch.training.pretrain import LikelihoodWatch, pretrain
+from anabranch.training.progress import Display
+from anabranch.training.replica import ModelReplica, Undivided
+from anabranch.training.run import ResolvedRun, living, on_first, serving
+from anabranch.training.run_directory import RunDirectory
+from anabranch.training.summary import describe_ranks
+from anabranch.training.supervise import Supervision, supervise
+from anabranch.training.trackers import TimeLimit, Tracker
+from anabranch.training.weighting import packed
+from anabranch.training.workload import RankPhases, RunPhases, Summary
+from anabranch.utils import gpus
+from anabranch.utils.formatting import memory_text
+from anabranch.utils.signals import StopFlag
+from anabranch.utils.status import logger
+
+
+@dataclass(frozen=True)
+class ModelWorkload:
+    """The `Workload` that trains and evaluates the model of a run. Its attributes are those of the `Trainer`."""
+
+    run: ResolvedRun
+    backend: Backend
+    folder: RunDirectory | None
+    display: Display
+    test_each_epoch: bool
+    stop: StopFlag
+
+    @property
+    def ranks(self) -> int:
+        return self.run.ranks
+
+    @property
+    def threads(self) -> int:
+        return self.run.threads
+
+    def run_rank(self, comm: Communicator, callbacks: Sequence[Callback], run_phases: RunPhases) -> Summary | None:
+        """Give this rank its own module and strategy objects, and run it as a trainer or as a data server."""
+        run = self.run.of(comm.rank)
+        run = replace(run, dataset=same_data(run.dataset, comm, self.folder))
+        workload = replace(self, run=run)
+        train = partial(workload._train_rank, callbacks, run_phases)
+        try:
+            with run.numerics.in_force():
+                return with_data_servers(reaching(comm, run.numerics.device), run, workload._rows, train)
+        except torch.OutOfMemoryError as error:
+            raise AnabranchError(
+                f"the memory of {gpus.name(run.numerics.device)} is full: use a smaller {flag('batch_size')}, or fewer "
+                "workers on it."
+            ) from error
+
+    def _train_rank(
+        self, callbacks: Sequence[Callback], run_phases: RunPhases, comm: Communicator, prefetcher: Prefetcher | None
+    ) -> Summary | None:
+        """Train, evaluate and write the results. Return the summary on the leading rank."""
+        began, run = time.monotonic(), self.run
+        replica: ModelReplica = (
+            Undivided(comm, run) if run.span == 1 else Divided(comm, run, self.folder.path if self.folder else None)
+        )
+        journal = self._create_journal(comm, replica, callbacks)
+        try:
+            if comm.rank == 0:
+                logger.info(_describe_hardware(run))
+            phases = ModelPhases(self, replica, journal, prefetcher)
+            try:
+                run_phases(phases)
+                phases.share_state()
+            except PeerLost as lost:
+                raise replica.named_loss(lost) from lost
+        finally:
+            journal.close()  # the record shows what led to a failure, too
+        model = replica.whole(phases.model)
+        network = None if phases.network is None else replica.whole(phases.network)
+        conclude = partial(conclude_run, run, self.folder, model, network, journal, began)
+        summary = on_first(run, comm, journal.take_over, conclude)
+        move_to_cpu(run, model, network)
+        survivors = living(run, comm, run.serving)
+        survivors.barrier()
+        run.parts.finished(survivors, model, network, summary)
+        return summary
+
+    def _create_journal(self, comm: Communicator, replica: ModelReplica, callbacks: Sequence[Callback]) -> RunJournal:
+        options = self.run.config.run
+        checkpoints = CheckpointManager(
+            self.folder, replica.team.rank, replica.tensors, options.checkpoint_seconds, replica.may_change
+        )
+        return replica.journal(
+            comm,
+            checkpoints,
+            self.stop,
+            callbacks,
+            self._create_builtin_callbacks,
+            virtual=self.backend.virtual_time,
+            collect_throughput=options.verbose or options.tensorboard or bool(callbacks),
+        )
+
+    def _create_builtin_callbacks(self) -> list[Callback]:
+        run, options = self.run, self.run.config.run
+        callbacks: list[Callback] = []
+        if options.tensorboard and self.folder:
+            callbacks.append(EventFiles(self.folder.events, self.folder.steps))
+        if options.track:
+            callbacks.append(Tracker(options.track, run.config))
+        if options.max_seconds is not None:
+            tasks = len(run.model.sizes) - 1 + bool(run.finetuning) if run.model.kind == "dbn" else 1
+            callbacks.append(TimeLimit(options.max_seconds / tasks))
+        display = self.display.activate()
+        display.verbose = options.verbose
+        return [*callbacks, display]  # last, to see whether another callback ends the task
+
+    def _rows(self, comm: Communicator) -> Rows:
+        return self.backend.wrap_rows(examples(self.run), comm)
+
+    def make_shard(self, phase: Phase[Any], comm: Communicator, prefetcher: Prefetcher | None) -> Shard:
+        """Return this rank's shard of the training data, from which its task draws batches."""
+        run = self.run
+        rows = placed(prefetched(self._rows(comm), prefetcher), run.numerics.device)
+        if run.dataset.partitions:
+            return Shard.own(rows, comm, run.dataset.partitions.sizes, phase.batch, run.seed, run.numerics.weights)
+        return Shard.at(rows, comm, phase.servers, phase.batch, run.seed, run.numerics.weights)
+
+
+class ResolvedPhases(RankPhases):
+    """The phases of a resolved run, whose ranks may fail between them."""
+
+    def __init__(self, run: ResolvedRun, team: Communicator) -> None:
+        super().__init__(team, run.training, run.finetuning)
+        self._run = run
+
+    def regroup(self, finetuning: Phase[Any]) -> tuple[Phase[Any], Communicator]:
+        survivors = living(self._run, self.team, self._run.servers)
+        return replace(finetuning, servers=serving(self._run, survivors, self.team, finetuning.servers)), survivors
+
+
+class ModelPhases(ResolvedPhases):
+    """One rank's model, and the training of each phase on it.
+
+    Attributes:
+        model: This rank's part of the run's model.
+        network: The part that is trained with labels: the model, the classifier made from a DBN, or None.
+    """
+
+    def __init__(
+        self, workload: ModelWorkload, replica: ModelReplica, journal: RunJournal, prefetcher: Prefetcher | None
+    ) -> None:
+        super().__init__(workload.run, replica.team)
+        self._workload, self._replica, self._journal = workload, replica, journal
+        self._prefetcher, self._evaluator = prefetcher, Evaluator(workload.run)
+        self.model = replica.model(journal)
+        self.network = self.model if isinstance(self._run.training.plan, Supervision) else None
+
+    def train(self, name: str, phase: Phase[Any], comm: Communicator) -> None:
+        if isinstance(phase.plan, Supervision):
+            self._supervise(name, phase, comm)
+        else:
+            self._pretrain(phase, comm)
+
+    def _pretrain(self, phase: Phase[Any], comm: Communicator) -> None:
+        assert isinstance(self.model, DBN)
+        run, options = self._run, self._run.config.training
+        shard = replace(self._workload.make_shard(phase, comm, self._prefetcher), dtype=run.numerics.patterns)
+        watch = None
+        if options.likelihood_each:
+            watch = LikelihoodWatch(self.model, run.dataset, options.likelihood_each, options.epochs)
+        with self._journal.evaluating(watch, _paused_fraction(phase.plan.strategy, comm)):
+            pretrain(self.model, shard, phase.plan, comm, self._journal, self._workload.backend.wrap_objective, watch)
+
+    def finish_pretraining(self) -> None:
+        """Give all ranks the pretrained DBN, and build the classifier if the run has fine-tuning."""
+        if self.network is not None:
+            return
+        assert isinstance(self.model, DBN)
+        phase, team = self._run.training, self._replica.team
+        if phase.servers + phase.workers < team.size:  # the other ranks serve in fine-tuning, and begin there
+            share_tensors(offstage(team), self.model.state_dict().values())
+        self._replica.gather(self.model, self._journal)
+        if self._run.finetuning:
+            self.network = self._replica.classifier(self.model, self._journal)
+
+    def _supervise(self, name: str, phase: Phase[Supervision], comm: Communicator) -> None:
+        run, network, journal, dataset = self._run, self.network, self._journal, self._run.dataset
+        assert network is not None
+        evaluation = None
+        has_measures = self._evaluator.classifies or dataset.targets or run.parts.metrics
+        if has_measures and (self._workload.test_each_epoch or run.config.run.test_each_epoch):
+            evaluation = EpochEvaluation(self._evaluator, self._replica.whole(network))
+        if phase.entry.parts is not None and isinstance(network, SplitNetwork) and comm.rank == network.comm.rank == 0:
+            logger.info(_describe_layer_copies(run, network))
+        plan = replace(
+            phase.plan,
+            loss=run.parts.loss,
+            watch=self._make_guessing_check(name, phase),
+            freezable=not run.model.layered,
+            uneven_shards=run.uneven_shards,
+        )
+        if name == TRAINING:
+            plan = replace(plan, validation=dataset.validation and packed(dataset.validation))
+        if dataset.train.weights is not None:
+            plan = plan.weighted()
+        if restored := journal.restored(name):
+            unfreeze_trained(network, restored.tensors, OBJECTIVE)
+        shard = self._workload.make_shard(phase, comm, self._prefetcher)
+        with journal.evaluating(evaluation, _paused_fraction(plan.strategy, comm)):
+            kept_epoch = supervise(network, shard, plan, comm, journal, name, self._workload.backend.wrap_objective)
+        self._replica.gather(network, journal)
+        if kept_epoch is not None:
+            journal.note_kept(kept_epoch)
+
+    def _make_guessing_check(self, name: str, phase: Phase[Any]) -> AgainstGuessing | None:
+        """Return the check that a classifier beats guessing, if it is trained with the built-in loss."""
+        run = self._run
+        # A rank's own partition of the training data may have only a few of the classes.
+        labels = run.dataset.test.labels if run.dataset.partitions else run.dataset.train.labels
+        if labels is None or len(labels) < TRIAL or run.parts.loss is not None or not self._evaluator.classifies:
+            return None
+        options = run.config.finetuning if name == FINE_TUNING else run.config.training
+        guessing = loss_of_guessing(labels, run.dataset.classes, run.config.model.outputs)
+        rate = PhaseOptions.of(options).learning_rate if phase.entry.ruled else None
+        return AgainstGuessing(guessing, rate, pretrained=name == FINE_TUNING)
+
+    def share_state(self) -> None:
+        """Give all ranks the workers' module state. That of a parameter server has seen no examples."""
+        run, network, team = self._run, self.network, self._replica.team
+        if network is None or (run.model.layered and next(self._replica.whole(network).buffers(), None) is None):
+            return
+        last, survivors = run.finetuning or run.training, living(run, offstage(team), run.servers)
+        is_worker = survivors.rank >= serving(run, survivors, team, last.servers)
+        share_state(survivors, ModuleState(network, all_frozen=True), int(is_worker), pool=run.uneven_shards)
+        if last.servers:
+            self._replica.gather(network, self._journal)
+
+
+def _describe_hardware(run: ResolvedRun) -> str:
+    options, device = run.config.parallel, run.numerics.device
+    ranks = describe_ranks(
+        run.workers, run.servers, options.world, torch.get_num_threads(), run.span, run.data_servers, options.processes
+    )
+    return f"{ranks}, {run.numerics.precision}" + ("" if device.type == "cpu" else f", on {gpus.name(device)}")
+
+
+def _describe_layer_copies(run: ResolvedRun, network: SplitNetwork) -> str:
+    """Describe the memory for ADMM's copies of boundary layers, which is large for wide layers and many examples."""
+    layers = [math.prod(stage.held.shape) for stage in network.plan.stages[:-1]]
+    size = memory(layers, -(-len(run.dataset.train) // run.workers), run.numerics.weights.itemsize)
+    return (
+        f"copies of the layers between the parts ({' + '.join(map(str, layers))} units) take up to "
+        f"{memory_text(size)} of a rank"
+    )
+
+
+def _paused_fraction(strategy: Strategy, comm: Communicator) -> float:
+    """Return the fraction of the workers that wait while rank 0 evaluates.
+
+    Synchronous workers all wait for it, and so do those of dedicated servers. With one-sided windows, the others
+    continue.
+    """
+    hosting = capabilities_of(strategy).hosting
+    others_continue = isinstance(hosting, Hosting) and hosting.kind != "ranks" and virtual_time(comm) is None
+    return 1 / comm.size if others_continue else 1.0
