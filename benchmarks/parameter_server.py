@@ -56,10 +56,9 @@ from anabranch.strategies.parameter_server.messages import Final
 from anabranch.strategies.parameter_server.onesided import OneSided, opened
 from anabranch.strategies.parameter_server.partition import Partition, partition
 from anabranch.strategies.parameter_server.shard_server import ShardServer
-from anabranch.strategies.parameter_server.store import ShardStore
 from anabranch.strategies.parameter_server.tracker import TaskTracker, Worker
 from anabranch.strategies.parameter_server.transport import PushInfo, Transport, WorkerTotals
-from anabranch.strategies.parameter_server.update import Add, Descend, Update
+from anabranch.strategies.parameter_server.update import Add, Descend, ShardStore, Update
 from anabranch.utils.launch import find_mpirun, mpirun_command
 from harness import report
 from harness.rig import AS_ROOT, Rig

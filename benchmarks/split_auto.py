@@ -24,9 +24,9 @@ from anabranch.simulation.planner import Job, Way, candidates, choose
 from anabranch.simulation.replica import outline
 from anabranch.simulation.stage import ClusterBackend, make_stage
 from anabranch.simulation.timing import TimingTrainer
+from anabranch.training.callbacks.progress import Display
 from anabranch.training.config.parallel import ParallelOptions
 from anabranch.training.config.schema import Config, ModelOptions, TrainingOptions
-from anabranch.training.progress import Display
 from anabranch.training.resolve import resolve
 from harness import report
 

@@ -55,9 +55,9 @@ if TYPE_CHECKING:
     from anabranch.strategies import Strategy as Strategy
     from anabranch.strategies import StreamingDiLoCo as StreamingDiLoCo
     from anabranch.strategies import Task as Task
-    from anabranch.training.callback import Callback as Callback
-    from anabranch.training.callback import Epoch as Epoch
-    from anabranch.training.callback import TaskInfo as TaskInfo
+    from anabranch.training.callbacks.base import Callback as Callback
+    from anabranch.training.callbacks.base import Epoch as Epoch
+    from anabranch.training.callbacks.base import TaskInfo as TaskInfo
     from anabranch.types import Batch as Batch
     from anabranch.types import Step as Step
 
@@ -71,7 +71,7 @@ _STRATEGIES = (
 _PUBLIC = {
     "fit": "anabranch.api.fit",
     "Fit": "anabranch.api.result",
-    **dict.fromkeys(("Callback", "Epoch", "TaskInfo"), "anabranch.training.callback"),
+    **dict.fromkeys(("Callback", "Epoch", "TaskInfo"), "anabranch.training.callbacks.base"),
     **dict.fromkeys(("Spread", "spread"), "anabranch.api.spread.interface"),
     **dict.fromkeys(("mpi", "simulated", "task"), "anabranch.api.loop"),
     **dict.fromkeys(

@@ -18,7 +18,7 @@ from anabranch.cli.main import main
 from anabranch.cli.train import restarting
 from anabranch.errors import RunLost
 from anabranch.strategies.catalogue import CATALOGUE, SELF_CONTAINED
-from anabranch.training import polling
+from anabranch.training import journal as polling
 from anabranch.training.journal import RunJournal
 from anabranch.utils import watchdog
 

@@ -92,7 +92,7 @@ def test_it_can_be_asked_for_when_a_run_goes_on(data: str, tmp_path: Path, monke
 def test_without_tensorboard_a_sentence(
     data: str, tmp_path: Path, capsys: Captured, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("anabranch.training.eventfiles.importlib.util.find_spec", lambda _: None)
+    monkeypatch.setattr("anabranch.training.callbacks.trackers.importlib.util.find_spec", lambda _: None)
     said = sentence(capsys, 2, "train", "--data", data, "--tensorboard", "--out", str(tmp_path / "run"))
     assert said == (
         "--tensorboard needs the package tensorboard, which is not installed: pip install 'anabranch[tensorboard]'."

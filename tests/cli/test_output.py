@@ -30,7 +30,7 @@ from safetensors.torch import load_file
 
 from anabranch import Epoch, TaskInfo, __version__
 from anabranch.cli.main import main
-from anabranch.training.progress import Bars, Plain
+from anabranch.training.callbacks.progress import Bars, Plain
 from anabranch.training.summary import weights_sha256
 from anabranch.types import Step
 
@@ -215,7 +215,7 @@ def test_resumed_tasks_say_what_was_done_before(
 
 def test_lines_of_long_runs_come_now_and_then(capsys: Captured, monkeypatch: pytest.MonkeyPatch) -> None:
     now = 0.0
-    monkeypatch.setattr("anabranch.training.progress.time.monotonic", lambda: now)
+    monkeypatch.setattr("anabranch.training.callbacks.progress.time.monotonic", lambda: now)
     plain = Plain(Console())
     plain.on_task_begin(TaskInfo("layer 1", 20, 5))
     for epoch in range(20):

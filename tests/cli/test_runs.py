@@ -11,8 +11,7 @@ from pathlib import Path
 import pytest
 
 from anabranch.cli.main import main
-from anabranch.training.cleaning import delete, find_waste
-from anabranch.training.listing import describe_run, files_in
+from anabranch.training.listing import delete, describe_run, files_in, find_waste
 from anabranch.training.run_directory import RunDirectory
 
 Captured = pytest.CaptureFixture[str]

@@ -9,7 +9,7 @@ import pytest
 import torch
 from launching import find_mpirun, run_mpi
 
-from anabranch.comm import mapped, shared_reduce
+from anabranch.comm import mapped, reduce
 from anabranch.utils import files, launch_info
 from anabranch.utils.launch import Report
 
@@ -80,9 +80,9 @@ def test_report_that_did_not_fit_is_ignored(tmp_path):
 
 def test_barriers_are_fenced_on_weakly_ordered_processors(monkeypatch):
     calls = MagicMock()
-    monkeypatch.setattr(shared_reduce, "_STRONGLY_ORDERED", False)
+    monkeypatch.setattr(reduce, "_STRONGLY_ORDERED", False)
     monkeypatch.setattr("anabranch.kernels.machine.memory_fence", calls.fence)
-    shared_reduce.SharedReducer(calls)._synchronize()
+    reduce.SharedReducer(calls)._synchronize()
     assert [call[0] for call in calls.mock_calls] == ["fence", "barrier", "fence"]
 
 

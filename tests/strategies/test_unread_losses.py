@@ -8,7 +8,7 @@ from torch import Tensor
 
 from anabranch.comm import SimulatedWorld
 from anabranch.errors import DivergedError
-from anabranch.strategies import Allreduce, FixedEpochs, Silent, Task, tally
+from anabranch.strategies import Allreduce, FixedEpochs, Silent, Task, task_state
 from anabranch.testing.tasks import Quadratic, make_shard
 from anabranch.types import Batch, Step
 
@@ -51,7 +51,7 @@ def trained(objective: Quadratic) -> tuple[list[float], Heard]:
 
 
 def test_nothing_is_lost_and_few_are_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tally, "_TOGETHER", 5)
+    monkeypatch.setattr(task_state, "_TOGETHER", 5)
     errors, plain = trained(Quadratic())
     same, distant = trained(Distant())
     assert same == errors

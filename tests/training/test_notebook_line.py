@@ -6,8 +6,8 @@ from unittest.mock import Mock, patch
 from rich.console import Console
 
 from anabranch import Epoch, TaskInfo
-from anabranch.training import progress
-from anabranch.training.progress import Rewritten, make_display
+from anabranch.training.callbacks import progress
+from anabranch.training.callbacks.progress import Rewritten, make_display
 
 
 def as_seen(text: str) -> list[str]:

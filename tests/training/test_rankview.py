@@ -9,7 +9,7 @@ from rich.console import Console
 
 from anabranch import Epoch, TaskInfo
 from anabranch.strategies import Throughput
-from anabranch.training.progress import LISTED, Bars, Plain, rank_lines
+from anabranch.training.callbacks.progress import LISTED, Bars, Plain, rank_lines
 
 
 def test_four_ranks_by_hand() -> None:

@@ -5,7 +5,7 @@ import io
 import pytest
 from rich.console import Console
 
-from anabranch.training.progress import Bars, Plain
+from anabranch.training.callbacks.progress import Bars, Plain
 from anabranch.utils.output import say
 
 

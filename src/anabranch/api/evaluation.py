@@ -9,18 +9,17 @@ import torch
 from torch import nn
 
 from anabranch.api.density import generative_model
-from anabranch.api.loading import Trained
+from anabranch.api.loading import Trained, class_names
 from anabranch.api.predictor import predictions
-from anabranch.api.preprocessing import class_names
 from anabranch.api.selection import Selection, own_part
 from anabranch.data import Examples
 from anabranch.errors import UsageError
 from anabranch.objectives.base import weight_dtype
 from anabranch.objectives.evaluation.likelihood import likelihood
 from anabranch.objectives.evaluation.measures import CHUNK, count_batches, evaluation_batches
+from anabranch.training.callbacks.progress import with_progress
 from anabranch.training.config.schema import Config
 from anabranch.training.model_checks import output_of, shape_taken, trial_rows
-from anabranch.training.progress import with_progress
 from anabranch.types import Batch
 from anabranch.utils.cores import cores, useful_threads
 from anabranch.utils.files import make_folder, write_text

@@ -7,11 +7,10 @@ from typing import Any, Literal
 from numpy.typing import ArrayLike
 from torch import nn
 
-from anabranch.api.inputs import FitInputs, as_cluster, as_config
+from anabranch.api.inputs import FitInputs, StrategyLike, as_cluster, as_config, describe_strategy
 from anabranch.api.interruption import InterruptedFlag
 from anabranch.api.result import Fit
 from anabranch.api.session import fitted
-from anabranch.api.strategy import StrategyLike, describe_strategy
 from anabranch.data import Scale, Source
 from anabranch.data.formats.content import Header
 from anabranch.data.labels import Problem
@@ -24,7 +23,7 @@ from anabranch.objectives import Loss
 from anabranch.objectives.evaluation.measures import Metric
 from anabranch.optim import Decay, RuleName, Schedule
 from anabranch.simulation.cluster import Cluster
-from anabranch.training.callback import Callback, Epoch, collect_callbacks
+from anabranch.training.callbacks.base import Callback, Epoch, collect_callbacks
 from anabranch.training.config.model import PROGRAM
 from anabranch.training.config.schema import GROUP_OF, Arithmetic, BiasStart, Device, Kept, Steps, World
 from anabranch.utils.formatting import cell

@@ -13,8 +13,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from anabranch.api.loading import Trained, pictures_of, read_trained
-from anabranch.api.preprocessing import learnt
+from anabranch.api.loading import Trained, learnt, pictures_of, read_trained
 from anabranch.data import Examples, Preparation
 from anabranch.data.encoding import Column, encoded
 from anabranch.data.examples import check_finite

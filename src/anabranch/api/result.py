@@ -14,7 +14,7 @@ from anabranch.api.predictor import Predictor
 from anabranch.data.tensors import Array
 from anabranch.errors import UsageError
 from anabranch.strategies import Throughput
-from anabranch.training.callback import Callback, Epoch
+from anabranch.training.callbacks.base import Callback, Epoch
 from anabranch.training.summary import answer
 from anabranch.utils.formatting import counted
 

@@ -9,7 +9,7 @@ from typing import Literal
 
 import torch
 
-from anabranch.api.preprocessing import learnt, own_data, scaling_for
+from anabranch.api.loading import learnt, own_data, scaling_for
 from anabranch.data import Division, Examples, Note, Preparation, Scale, Scaling, fit, load_unscaled
 from anabranch.data.formats.catalogue import ending
 from anabranch.data.scaling import check_unscaled

@@ -29,11 +29,11 @@ from anabranch.objectives.sharing import share_module_tensors
 from anabranch.simulation.cluster import Cluster
 from anabranch.simulation.stage import ClusterBackend, Stage, make_stage, unpriced
 from anabranch.training.backend import make_backend
-from anabranch.training.callback import Callback
+from anabranch.training.callbacks.base import Callback
+from anabranch.training.callbacks.progress import Display, make_display
 from anabranch.training.checkpoint import load_world
 from anabranch.training.config.schema import Config
 from anabranch.training.device import using_device, with_device
-from anabranch.training.progress import Display, make_display
 from anabranch.training.run import ResolvedRun
 from anabranch.training.run_directory import RunDirectory
 from anabranch.training.setup import set_up

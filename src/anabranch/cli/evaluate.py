@@ -15,8 +15,7 @@ from anabranch.api.evaluation import (
     iterate_batches,
     write_predictions,
 )
-from anabranch.api.loading import Trained, read_trained
-from anabranch.api.preprocessing import class_names
+from anabranch.api.loading import Trained, class_names, read_trained
 from anabranch.api.selection import Part, Selection, other_part, own_part
 from anabranch.cli.finished import alone, check_spared, use_threads
 from anabranch.data import Scale, check_unit_interval

@@ -9,8 +9,7 @@ from typing import Annotated, Literal
 import tyro
 
 from anabranch.api.export import INSTALL, METADATA, onnx_bytes, plain_network, recipe
-from anabranch.api.loading import Trained, read_trained
-from anabranch.api.preprocessing import learnt
+from anabranch.api.loading import Trained, learnt, read_trained
 from anabranch.cli.finished import alone, checked_out
 from anabranch.data import Preparation, Scale
 from anabranch.errors import UsageError

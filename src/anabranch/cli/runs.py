@@ -10,8 +10,18 @@ import tyro
 from rich.cells import cell_len, set_cell_size
 
 from anabranch.errors import UsageError
-from anabranch.training.cleaning import QUIET_MINUTES, Waste, delete, find_waste
-from anabranch.training.listing import LIKELIHOOD_PREFIX, Entry, files_in, find_entries, get_start_time, stat_existing
+from anabranch.training.listing import (
+    LIKELIHOOD_PREFIX,
+    QUIET_MINUTES,
+    Entry,
+    Waste,
+    delete,
+    files_in,
+    find_entries,
+    find_waste,
+    get_start_time,
+    stat_existing,
+)
 from anabranch.training.measure import DOUBT
 from anabranch.utils.formatting import COLUMNS, counted, digits, seconds_text, visible
 

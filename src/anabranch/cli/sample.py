@@ -10,8 +10,16 @@ import tyro
 from torch import Tensor
 
 from anabranch.api.loading import Trained, read_trained
-from anabranch.api.samples import Clamping, find_classes, learn_clamping, picture_shape, show_progress, write_samples
-from anabranch.api.sampling import LEARNING_STEPS, sample
+from anabranch.api.sampling import (
+    LEARNING_STEPS,
+    Clamping,
+    find_classes,
+    learn_clamping,
+    picture_shape,
+    sample,
+    show_progress,
+    write_samples,
+)
 from anabranch.api.selection import Selection, own_part
 from anabranch.cli.finished import alone, checked_out, use_threads
 from anabranch.errors import AnabranchError, UsageError

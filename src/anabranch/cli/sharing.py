@@ -7,9 +7,8 @@ from dataclasses import replace
 from pathlib import Path
 
 from anabranch.errors import UsageError, flag
-from anabranch.simulation.automatic import as_options, choice, decided
 from anabranch.simulation.cluster import Cluster, load_cluster
-from anabranch.simulation.planner import describe_choice
+from anabranch.simulation.planner import as_options, choice, decided, describe_choice
 from anabranch.training.config.schema import Config
 from anabranch.utils.cores import CGROUPS, cores, read_memory_limit
 from anabranch.utils.formatting import COLUMNS, counted, wrapped
@@ -32,7 +31,7 @@ def shared_out(config: Config, cluster: str | None) -> Config:
         cluster: whose prices count; None: those of an example, with this machine's cores.
 
     Raises:
-        UsageError: as `anabranch.simulation.automatic.choice`.
+        UsageError: as `anabranch.simulation.planner.choice`.
     """
     started = torch_ranks() or started_ranks()
     processes = started if config.parallel.workers == 1 and started else config.parallel.workers
@@ -65,7 +64,7 @@ def simulated(
         per_node: processes on each node.
 
     Raises:
-        UsageError: several counts; or as `anabranch.simulation.automatic.choice`.
+        UsageError: several counts; or as `anabranch.simulation.planner.choice`.
     """
     if len(counts) != 1:
         raise UsageError(

@@ -15,15 +15,15 @@ from anabranch.comm.processes import PROCESSES, processes
 from anabranch.errors import AnabranchError, Interrupted, PeerLost, RunLost, UsageError
 from anabranch.experiments.output import write_page
 from anabranch.experiments.report.wanted import wanted
-from anabranch.simulation.automatic import agreed, decisions
+from anabranch.simulation.planner import agreed, decisions
 from anabranch.strategies.catalogue import find
 from anabranch.strategies.parameter_server.meeting import by_first
 from anabranch.training.backend import make_backend
+from anabranch.training.callbacks.progress import Display, Standby, make_display
 from anabranch.training.config.arguments import TrainArguments, as_config, parse
 from anabranch.training.config.schema import Config
 from anabranch.training.data import check_noted, load_data
-from anabranch.training.divided import named
-from anabranch.training.progress import Display, Standby, make_display
+from anabranch.training.replica import named
 from anabranch.training.resolve import resolve
 from anabranch.training.resume import check_data_exists, check_same_workers, load_run_config, resume_config
 from anabranch.training.run import ResolvedRun, living

@@ -13,9 +13,8 @@ from torch.distributed import ProcessGroup, ReduceOp, Work
 from anabranch.comm.checks import describe
 from anabranch.comm.mpi import MpiCommunicator
 from anabranch.comm.mpi.library import MPI
-from anabranch.distributed.collectives import Collectives, check, flat, put
+from anabranch.distributed.collectives import OPS, Collectives, GroupReducer, check, check_reduction, flat, put
 from anabranch.distributed.messages import Anybody, MessageWork
-from anabranch.distributed.reductions import OPS, GroupReducer, check_reduction
 from anabranch.distributed.work import CollectiveWork, Ordered, leave_alone
 from anabranch.errors import UsageError
 

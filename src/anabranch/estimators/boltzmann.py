@@ -22,7 +22,7 @@ from anabranch.seeding import derive_seed
 from anabranch.strategies import FixedEpochs, Shard, Strategy, Task, carry_out
 from anabranch.strategies.declaration import Capabilities
 from anabranch.training.backend import make_backend
-from anabranch.training.callback import Epoch
+from anabranch.training.callbacks.base import Epoch
 from anabranch.training.device import with_products
 from anabranch.training.journal import RunJournal
 from anabranch.training.plans import Phase

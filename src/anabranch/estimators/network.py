@@ -61,7 +61,7 @@ from anabranch.strategies.declaration import capabilities_of
 from anabranch.strategies.monitor import Watch
 from anabranch.training.backend import make_backend
 from anabranch.training.build import build_network
-from anabranch.training.callback import Callback, Epoch
+from anabranch.training.callbacks.base import Callback, Epoch
 from anabranch.training.checkpoint import MemoryCheckpoints
 from anabranch.training.config.defaults import TRIAL, tell_idle
 from anabranch.training.config.schema import Config, Device, ParallelOptions, World

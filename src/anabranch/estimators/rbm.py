@@ -42,7 +42,7 @@ from anabranch.objectives.likelihood import start_at
 from anabranch.optim import Rule
 from anabranch.strategies import SampledAveraging, Strategy, strategy
 from anabranch.strategies.catalogue import Options
-from anabranch.training.callback import Epoch
+from anabranch.training.callbacks.base import Epoch
 from anabranch.training.config.schema import BiasStart, Config, Device, TrainingOptions, World
 from anabranch.training.device import using_device, with_device
 from anabranch.utils.cores import using_threads

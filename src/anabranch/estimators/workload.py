@@ -22,7 +22,7 @@ from anabranch.models import DBN
 from anabranch.objectives.numerics import Numerics
 from anabranch.strategies import Shard
 from anabranch.training.build import build_network
-from anabranch.training.callback import Callback, Epoch, TaskInfo
+from anabranch.training.callbacks.base import Callback, Epoch, TaskInfo
 from anabranch.training.checkpoint import CheckpointManager, MemoryCheckpoints
 from anabranch.training.config.schema import Config
 from anabranch.training.device import with_products

@@ -23,12 +23,12 @@ from anabranch.simulation.stage import ClusterBackend
 from anabranch.strategies import EpochReport, Silent, Task, TaskState, carry_out
 from anabranch.strategies.shard import Renewed, Shard, rows_in, taken_each
 from anabranch.training.build import outlined
-from anabranch.training.callback import Callback, Epoch, TaskInfo
+from anabranch.training.callbacks.base import Callback, Epoch, TaskInfo
+from anabranch.training.callbacks.progress import Display
 from anabranch.training.data_servers import Prefetcher, prefetched, with_data_servers
 from anabranch.training.model_phases import ResolvedPhases
 from anabranch.training.plans import FINE_TUNING, Phase
 from anabranch.training.pretrain import CHUNK, Pretraining, layer_name, layer_seed
-from anabranch.training.progress import Display
 from anabranch.training.replica import divided
 from anabranch.training.run import ResolvedRun, living
 from anabranch.training.supervise import supervised_seed

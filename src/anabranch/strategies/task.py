@@ -25,8 +25,7 @@ from anabranch.strategies.judged import Judged, lent
 from anabranch.strategies.monitor import EpochReport, Monitor, Silent, TaskState, Throughput, Watch
 from anabranch.strategies.shard import Shard
 from anabranch.strategies.stopping import EpochLog, Stopping
-from anabranch.strategies.tally import Tally
-from anabranch.strategies.task_state import CheckpointState
+from anabranch.strategies.task_state import CheckpointState, Tally
 from anabranch.types import Batch, Step
 
 _DRAWN = int.from_bytes(b"workers")

@@ -9,7 +9,7 @@ import torch
 from torch import nn
 
 from anabranch.data import Dataset
-from anabranch.data.behavior import CURRENT, Behavior
+from anabranch.data.config import CURRENT, Behavior
 from anabranch.data.encoding import Encoding
 from anabranch.data.pictures import check_channels_first, check_taken, shape_of_pictures
 from anabranch.data.ranges import is_square

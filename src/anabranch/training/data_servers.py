@@ -20,8 +20,8 @@ from anabranch.data.augmentation.rows import augmented
 from anabranch.data.examples import Rows
 from anabranch.errors import Interrupted, PeerLost
 from anabranch.strategies.shard import Renewed, rows_in
+from anabranch.training.data import packed
 from anabranch.training.run import ResolvedRun
-from anabranch.training.weighting import packed
 from anabranch.types import Batch
 
 # Minibatches from data servers, on the worker's side: rows like any others, of which the next are asked for ahead.

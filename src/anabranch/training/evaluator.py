@@ -17,7 +17,7 @@ from anabranch.objectives.evaluation.likelihood import likelihood
 from anabranch.objectives.evaluation.measures import CHUNK, evaluation_batches, mean_loss, measured
 from anabranch.objectives.evaluation.regression import Regression, regress
 from anabranch.objectives.outputs import LOSSES
-from anabranch.training.callback import Callback, Epoch
+from anabranch.training.callbacks.base import Callback, Epoch
 from anabranch.training.run import ResolvedRun
 from anabranch.types import Batch
 from anabranch.utils.status import logger

@@ -25,28 +25,25 @@ from anabranch.strategies.admm_parts import memory
 from anabranch.strategies.declaration import capabilities_of
 from anabranch.strategies.task_state import OBJECTIVE
 from anabranch.training.backend import Backend
-from anabranch.training.callback import Callback
+from anabranch.training.callbacks.base import Callback
+from anabranch.training.callbacks.progress import Display
+from anabranch.training.callbacks.trackers import EventFiles, TimeLimit, Tracker
 from anabranch.training.checkpoint import CheckpointManager
 from anabranch.training.conclusion import conclude_run, move_to_cpu
 from anabranch.training.config.defaults import TRIAL
 from anabranch.training.config.phase import PhaseOptions
-from anabranch.training.data import same_data
+from anabranch.training.data import packed, same_data
 from anabranch.training.data_servers import Prefetcher, examples, prefetched, with_data_servers
-from anabranch.training.divided import Divided
 from anabranch.training.evaluator import EpochEvaluation, Evaluator
-from anabranch.training.eventfiles import EventFiles
 from anabranch.training.journal import RunJournal
 from anabranch.training.placed import placed
 from anabranch.training.plans import FINE_TUNING, TRAINING, Phase
 from anabranch.training.pretrain import LikelihoodWatch, pretrain
-from anabranch.training.progress import Display
-from anabranch.training.replica import ModelReplica, Undivided
+from anabranch.training.replica import Divided, ModelReplica, Undivided
 from anabranch.training.run import ResolvedRun, living, on_first, serving
 from anabranch.training.run_directory import RunDirectory
 from anabranch.training.summary import describe_ranks
 from anabranch.training.supervise import Supervision, supervise
-from anabranch.training.trackers import TimeLimit, Tracker
-from anabranch.training.weighting import packed
 from anabranch.training.workload import RankPhases, RunPhases, Summary
 from anabranch.utils import gpus
 from anabranch.utils.formatting import memory_text

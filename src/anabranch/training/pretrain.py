@@ -43,7 +43,7 @@ from anabranch.strategies import (
 )
 from anabranch.strategies.shard import Renewed, rows_in, taken_each
 from anabranch.strategies.task import Measure
-from anabranch.training.callback import Callback, Epoch
+from anabranch.training.callbacks.base import Callback, Epoch
 from anabranch.training.config.phase import Draw
 from anabranch.training.placed import placed
 from anabranch.types import Batch

@@ -7,17 +7,32 @@ The strategy runs over a team: those ranks, one of each replica, that have the s
         second parts               1           3           5         a team
 """
 
-from typing import Any, Protocol
+from collections.abc import Iterable, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Any, Protocol, cast
 
+import torch
 from torch import Tensor, nn
 
-from anabranch.comm.base import Communicator
+from anabranch.comm.abilities import die
+from anabranch.comm.base import Communicator, Feature
 from anabranch.errors import PeerLost
-from anabranch.models import DBN
+from anabranch.models import DBN, RBM
+from anabranch.models.flat import lay_out
+from anabranch.models.parallel.layout import WORD, evenly
+from anabranch.models.parallel.network import SplitNetwork
+from anabranch.models.parallel.plan import Cell, leaves
+from anabranch.models.parallel.rbm import SplitRBM
 from anabranch.models.parallel.team_sync import Concerted
 from anabranch.models.state import is_not_a_parameter, load_state_tensors, state_tensors
+from anabranch.training.build import classifier_layers, layers, outlined
 from anabranch.training.journal import RunJournal
-from anabranch.training.run import ResolvedRun
+from anabranch.training.plans import FINE_TUNING, TRAINING
+from anabranch.training.pretrain import layer_name
+from anabranch.training.replica_journal import ReplicaJournal
+from anabranch.training.run import NO_OBJECTS, ResolvedRun
+from anabranch.utils.tensorfile import mapped
 
 
 class ModelReplica(Protocol):
@@ -114,3 +129,166 @@ def divided(comm: Communicator, ranks: int) -> tuple[Communicator, Communicator]
     assert own is not None
     assert team is not None
     return own, Concerted(team, own)
+
+
+# A replica on several ranks, each of which has memory for its part alone.
+#
+# The whole is where it must be seen: on the very first rank, in a file without a name, of which the system keeps as
+# much in memory as it has room for.
+
+
+def named(ranks: Sequence[int], each: int, servers: int) -> str:
+    """The subject of a sentence about some `ranks`: with whose parts they are, where workers and servers have several.
+
+    Args:
+        ranks: of the run.
+        each: ranks of a worker, and of a server.
+        servers: how many; they come first.
+    """
+    found = f"rank {', '.join(map(str, ranks))}"
+    if each == 1:
+        return found
+    seats = sorted({rank // each for rank in ranks})
+    whose = " and ".join(f"server {seat}" if seat < servers else f"worker {seat - servers}" for seat in seats)
+    return f"{found}, a part of {whose},"
+
+
+class Divided:
+    """As `anabranch.training.replica.ModelReplica`.
+
+    Args:
+        comm: of all ranks.
+        run: which they carry out.
+        folder: where there is room for the whole; None: where the system has temporary files.
+    """
+
+    def __init__(self, comm: Communicator, run: ResolvedRun, folder: Path | None) -> None:
+        self._own, self.team = divided(comm, run.span)
+        self._comm, self._run, self._folder, self._leads = comm, run, folder, comm.rank == 0
+        self._wholes: dict[nn.Module, nn.Module] = {}
+        ours = run.model.layered
+        self._given = None if ours else run.parts.build(run.config.model, run.dataset, run.seed, run.numerics)
+        self._model = self._room_for(self._outline()) if self._given is None else self._given
+
+    def journal(self, *args: Any, **options: Any) -> RunJournal:
+        """One that speaks for the replica."""
+        return ReplicaJournal(self._own, self.team, self._folder, *args, **options)
+
+    def may_change(self, name: str) -> bool:
+        return False
+
+    def tensors(self) -> dict[str, Tensor]:
+        """Parameters and buffers."""
+        return state_tensors(self._model)
+
+    def model(self, journal: RunJournal) -> nn.Module:
+        """Some hidden units of each layer of a DBN; of another network what its plan gives this rank.
+
+        Raises:
+            UsageError: as `anabranch.models.parallel.plan`.
+        """
+        assert isinstance(journal, ReplicaJournal)
+        run, whole = self._run, self._model
+        values = self._values(journal)
+        if isinstance(whole, DBN):
+            parts = []
+            for number, (rbm, own) in enumerate(zip(whole.layers, values, strict=True)):
+                parts.append(SplitRBM(cast(RBM, own), self._own))
+                journal.parts[layer_name(number, rbm)] = parts[-1], rbm
+            found: nn.Module = DBN.of(parts).to(run.numerics.device)
+            self._wholes[found] = whole
+        else:
+            found = self._network(whole, values, TRAINING, journal)
+        self.gather(found, journal)
+        return found
+
+    def classifier(self, dbn: DBN, journal: RunJournal) -> nn.Module:
+        """The hidden units of the DBN that are here, and a part of the outputs."""
+        run, tuning = self._run, self._run.config.finetuning
+        with torch.device("meta"):
+            outline = run.classifier(cast(DBN, self._outline()))
+        values = classifier_layers(dbn, run.dataset.outputs, tuning.finetune_dropout, run.seed)
+        found = self._network(self._room_for(outline), values, FINE_TUNING, cast(ReplicaJournal, journal))
+        linear = iter([module for module in found.modules() if isinstance(module, nn.Linear)])
+        cells = [cell for cell in found.plan.cells if isinstance(cell.module, nn.Linear)]
+        with torch.no_grad():
+            for rbm, cell in zip(dbn.layers, cells, strict=False):
+                weight, bias = _held(cast(SplitRBM, rbm), cell)
+                if cell.is_of(self._own.rank):
+                    layer = next(linear)
+                    layer.weight.copy_(weight)
+                    layer.bias.copy_(bias)
+        return found
+
+    def whole(self, part: nn.Module) -> nn.Module:
+        """On other ranks than the very first an outline, unless a program is to have it there."""
+        return self._wholes[part]
+
+    def named_loss(self, lost: PeerLost) -> PeerLost:
+        """Names the worker, or the server. Where servers go on without a worker, what is left of it dies, too."""
+        servers, each = self._run.servers, self._run.span
+        if Feature.FAILURES in self._comm.provides and 0 < servers <= self._comm.rank // each and self._own.failed():
+            die(self._own)
+        dead = sorted(self._comm.failed())
+        return PeerLost(dead, who=named(dead, each, servers)) if dead else lost
+
+    def gather(self, part: nn.Module, journal: RunJournal) -> None:
+        """From the ranks of the first replica; all have the same by now."""
+        assert isinstance(journal, ReplicaJournal)
+        modules = set(part.modules())
+        for task, (trained, _) in journal.parts.items():
+            if cast(nn.Module, trained) in modules:
+                journal.collect(task)
+
+    def _network(
+        self, whole: nn.Module, values: Iterable[nn.Module], task: str, journal: ReplicaJournal
+    ) -> SplitNetwork:
+        options, dataset = self._run.config.parallel, self._run.dataset
+        given = None if self._given is None else dataset.train.shape  # networks of ours take rows
+        cut = self._run.shared_out(whole, given or (dataset.train.width,), task)
+        found = SplitNetwork(cut, self._own, options.microbatches, options.recompute, values=values)
+        journal.parts[task] = found, whole
+        self._wholes[found] = whole
+        return found.to(self._run.numerics.device)
+
+    def _values(self, journal: RunJournal) -> Iterable[nn.Module]:
+        """The layers of the run's model, one after another: new ones, or as an earlier run has left them."""
+        run = self._run
+        if journal.model:
+            with torch.device("meta"):
+                saved = self._outline() if self._given is None else self._given
+            saved.load_state_dict(journal.model, assign=self._given is None)
+            return saved.layers if isinstance(saved, DBN) else (module for _, module in leaves(saved))
+        if self._given is not None:
+            return (module for _, module in leaves(self._given))
+        return layers(run.config.model, run.seed, run.numerics)
+
+    def _outline(self) -> nn.Module:
+        """Of the run's model."""
+        run = self._run
+        return outlined(run.parts.build, run.config.model, run.dataset, run.seed, run.numerics)
+
+    def _room_for(self, outline: nn.Module) -> nn.Module:
+        """The whole, without values yet; an outline where nobody looks at it."""
+        if self._leads or self._run.parts.finished is not NO_OBJECTS.finished:
+            for each in outline.layers if isinstance(outline, DBN) else [outline]:
+                lay_out(each, partial(mapped, folder=self._folder))
+        return outline
+
+
+def _held(rbm: SplitRBM, cell: Cell) -> tuple[Tensor, Tensor]:
+    """Weights and hidden biases of the units that this rank has of `cell`, which may be of another's until now."""
+    if cell.way is not None:  # cut as the RBM was
+        return rbm.weight, rbm.hidden_bias
+    own = torch.cat([rbm.weight, rbm.hidden_bias[:, None]], 1)
+    owner = next(rank for rank in range(rbm.comm.size) if cell.is_of(rank))
+    if rbm.comm.rank != owner:
+        rbm.comm.send(own, owner)
+        return own[:0], own[:0]
+    parts = []
+    for rank, (start, stop) in enumerate(evenly(rbm.hidden, rbm.comm.size, WORD)):
+        parts.append(own if rank == owner else own.new_empty(stop - start, own.shape[1]))
+        if rank != owner:
+            rbm.comm.recv(parts[-1], rank)
+    whole = torch.cat(parts)
+    return whole[:, :-1], whole[:, -1]

@@ -29,19 +29,18 @@ from anabranch.objectives.feedforward import units_of
 from anabranch.objectives.numerics import FLOAT32
 from anabranch.training import plans
 from anabranch.training.build import fitting_model, outlined
+from anabranch.training.callbacks.trackers import check_tensorboard, check_tracker
 from anabranch.training.config.checks import check_ranges, check_settled
 from anabranch.training.config.defaults import TRIAL, tell_idle
 from anabranch.training.config.phase import PhaseOptions
 from anabranch.training.config.schema import Config
 from anabranch.training.config.settled import chosen_steps, settled
+from anabranch.training.data import weighed
 from anabranch.training.device import decided, decided_on_gpu, with_device, with_products
-from anabranch.training.eventfiles import check_tensorboard
 from anabranch.training.model_checks import as_taken, for_trials, try_alone
 from anabranch.training.plans import Phase
 from anabranch.training.run import NO_OBJECTS, ResolvedRun, UserObjects
 from anabranch.training.supervise import Supervision
-from anabranch.training.trackers import check_tracker
-from anabranch.training.weighting import weighed
 from anabranch.utils.cores import set_threads, useful_threads
 from anabranch.utils.formatting import COLUMNS, wrapped
 from anabranch.utils.status import logger, logging_after

@@ -12,11 +12,11 @@ from anabranch.comm.base import Communicator, Feature
 from anabranch.errors import Interrupted, PeerLost
 from anabranch.strategies.parameter_server.meeting import together
 from anabranch.training.backend import Backend, ProcessBackend
-from anabranch.training.callback import Callback
+from anabranch.training.callbacks.base import Callback
+from anabranch.training.callbacks.progress import Display
 from anabranch.training.config.schema import Config
 from anabranch.training.model_phases import ModelWorkload
 from anabranch.training.plans import FINE_TUNING, TRAINING, Phase, taking_part
-from anabranch.training.progress import Display
 from anabranch.training.run import ResolvedRun
 from anabranch.training.run_directory import RunDirectory
 from anabranch.training.workload import RankPhases, Summary, Workload

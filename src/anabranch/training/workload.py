@@ -5,7 +5,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, Protocol
 
 from anabranch.comm.base import Communicator
-from anabranch.training.callback import Callback
+from anabranch.training.callbacks.base import Callback
 from anabranch.training.plans import Phase
 
 Summary = dict[str, Any]

@@ -18,10 +18,9 @@ from anabranch.strategies.parameter_server.client import Client
 from anabranch.strategies.parameter_server.messages import Final, Kind, RequestHeader, Tag
 from anabranch.strategies.parameter_server.partition import Partition, Piece, hashed
 from anabranch.strategies.parameter_server.shard_server import ShardServer
-from anabranch.strategies.parameter_server.store import ShardStore
 from anabranch.strategies.parameter_server.tracker import TaskTracker, Worker
 from anabranch.strategies.parameter_server.transport import FINISHED, PushInfo, TaskStatus, WorkerTotals
-from anabranch.strategies.parameter_server.update import Add, Descend, Put, Update
+from anabranch.strategies.parameter_server.update import Add, Descend, Put, ShardStore, Update
 from anabranch.strategies.shard import SERVES
 from anabranch.testing.tasks import Quadratic, TrafficJournal, make_shard, train
 from anabranch.types import Batch, Step

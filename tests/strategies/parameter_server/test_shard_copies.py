@@ -11,8 +11,15 @@ from anabranch.errors import PeerLost
 from anabranch.optim import Rule
 from anabranch.strategies.parameter_server.messages import Outbox, Tag
 from anabranch.strategies.parameter_server.partition import Piece, contiguous, hashed
-from anabranch.strategies.parameter_server.replicated.holders import AllCopiesLost, Holders, holders, order
-from anabranch.strategies.parameter_server.replicated.messages import Payload, ReplicatedHeader, ServerKind
+from anabranch.strategies.parameter_server.replicated.messages import (
+    AllCopiesLost,
+    Holders,
+    Payload,
+    ReplicatedHeader,
+    ServerKind,
+    holders,
+    order,
+)
 from anabranch.strategies.parameter_server.replicated.replication import Backups, Replication, ShardCopy, Snapshot
 from anabranch.strategies.parameter_server.update import Add, Descend
 

@@ -20,7 +20,7 @@ from anabranch.comm.mpi.library import MPI
 from anabranch.comm.mpi.messages import Expected, Receiver, Stood, start_sending
 from anabranch.comm.mpi.reduce import MpiReducer
 from anabranch.comm.mpi.window import open_window
-from anabranch.comm.shared_reduce import SharedReducer
+from anabranch.comm.reduce import SharedReducer
 from anabranch.errors import Unsupported
 from anabranch.utils.launch_info import is_cuda_aware
 

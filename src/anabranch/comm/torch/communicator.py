@@ -19,9 +19,8 @@ from anabranch.comm.abilities import Spent
 from anabranch.comm.base import Feature, Json, Op, Request, Window
 from anabranch.comm.checks import check_counter, check_exchange, check_rank, check_slice
 from anabranch.comm.mapped import machine, open_shared
-from anabranch.comm.reduce import reduce_in_order
+from anabranch.comm.reduce import SharedReducer, reduce_in_order
 from anabranch.comm.requests import Done
-from anabranch.comm.shared_reduce import SharedReducer
 from anabranch.comm.torch.group import GlooReducer, ProcessGroup, Rendezvous, as_bytes, disconnect, make_group, meet
 from anabranch.comm.torch.messages import Group, Post, Sending
 from anabranch.errors import ReceiveTimeout, Unsupported, flag

@@ -5,7 +5,7 @@ from functools import partial
 from importlib import import_module
 from pathlib import Path
 
-from anabranch.data.behavior import CURRENT, Behavior
+from anabranch.data.config import CURRENT, Behavior
 from anabranch.data.formats.arrays.hdf5 import read_hdf5
 from anabranch.data.formats.arrays.matlab import read_mat
 from anabranch.data.formats.arrays.numpy_files import read_npy, read_npz

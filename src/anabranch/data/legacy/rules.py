@@ -3,7 +3,7 @@
 from dataclasses import replace
 from typing import Literal
 
-from anabranch.data.behavior import CURRENT, Behavior
+from anabranch.data.config import CURRENT, Behavior
 
 Rules = Literal[1, 2, 3]
 """Version of the rules that read files, number classes, scale features and choose defaults.

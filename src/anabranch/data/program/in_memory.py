@@ -11,8 +11,7 @@ from torch import Tensor
 from torch.utils.data import DataLoader, IterableDataset, Subset, TensorDataset
 from torch.utils.data import Dataset as TorchDataset
 
-from anabranch.data.behavior import CURRENT
-from anabranch.data.config import DataConfig
+from anabranch.data.config import CURRENT, DataConfig
 from anabranch.data.dataset import Dataset
 from anabranch.data.division import FindIds, Pool, assemble
 from anabranch.data.examples import Examples

@@ -28,7 +28,7 @@ from anabranch.simulation.cluster import AugmentationSpeed, Load
 from anabranch.simulation.cluster.description import LoadKind
 from anabranch.simulation.loads import load_of
 from anabranch.strategies import Allreduce, Averaging, FixedEpochs, Shard, Task
-from anabranch.training.record import WAITING, Recorder
+from anabranch.training.callbacks.recorder import WAITING, Recorder
 from anabranch.training.roofline import Products, back_propagation, contrastive_divergence
 from anabranch.types import Step
 

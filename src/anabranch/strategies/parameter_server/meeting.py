@@ -14,8 +14,7 @@ from anabranch.errors import PeerLost
 from anabranch.strategies.parameter_server.epochs import EpochTracker, handed_back
 from anabranch.strategies.parameter_server.hosting import find_neighbours
 from anabranch.strategies.parameter_server.plan import Plan
-from anabranch.strategies.parameter_server.replicated.holders import AllCopiesLost
-from anabranch.strategies.parameter_server.replicated.messages import Payload
+from anabranch.strategies.parameter_server.replicated.messages import AllCopiesLost, Payload
 from anabranch.strategies.parameter_server.replicated.replication import Snapshot
 from anabranch.strategies.task import Task
 

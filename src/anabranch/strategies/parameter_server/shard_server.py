@@ -18,9 +18,9 @@ from anabranch.errors import PeerLost
 from anabranch.strategies.parameter_server.encoder import Mirror, Pushed
 from anabranch.strategies.parameter_server.messages import Answer, Final, Kind, RequestHeader, Tag, unpack
 from anabranch.strategies.parameter_server.partition import Partition
-from anabranch.strategies.parameter_server.store import ShardStore
 from anabranch.strategies.parameter_server.tracker import TaskTracker, Waiting, Worker
 from anabranch.strategies.parameter_server.transport import WorkerTotals
+from anabranch.strategies.parameter_server.update import ShardStore
 
 HeaderT = TypeVar("HeaderT", bound=RequestHeader)
 

@@ -37,7 +37,7 @@ They are chosen together, by what is known before a run begins. `benchmarks/READ
 from collections.abc import Collection
 from dataclasses import dataclass, field
 
-from anabranch.data.behavior import CURRENT, Behavior
+from anabranch.data.config import CURRENT, Behavior
 from anabranch.optim import RuleName
 from anabranch.strategies.declaration import SIGNED_RULE, Capabilities
 from anabranch.utils.formatting import counted

@@ -10,7 +10,7 @@ import tyro
 
 from anabranch.data import TODAY, Rules, Scale
 from anabranch.data.augmentation.description import Augmentation
-from anabranch.data.behavior import Behavior
+from anabranch.data.config import Behavior
 from anabranch.data.formats.content import Header
 from anabranch.data.labels import Problem
 from anabranch.data.legacy.rules import translate_rules

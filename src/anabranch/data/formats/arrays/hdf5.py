@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from anabranch.data.behavior import CURRENT, Behavior
+from anabranch.data.config import CURRENT, Behavior
 from anabranch.data.formats.arrays.layout import content_of
 from anabranch.data.formats.arrays.stored import Arrays, Stored, header, of_matlab, reading
 from anabranch.data.formats.content import Content

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import numpy as np
 
-from anabranch.data.behavior import CURRENT, Behavior
+from anabranch.data.config import CURRENT, Behavior
 from anabranch.data.formats.arrays.choice import (
     NO_LABELS,
     choose,

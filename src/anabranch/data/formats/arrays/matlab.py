@@ -9,7 +9,7 @@ from typing import IO, Any
 
 import numpy as np
 
-from anabranch.data.behavior import CURRENT, Behavior
+from anabranch.data.config import CURRENT, Behavior
 from anabranch.data.formats.arrays.choice import NO_LABELS, says_features
 from anabranch.data.formats.arrays.hdf5 import is_hdf5, read_hdf5
 from anabranch.data.formats.arrays.layout import content_of

@@ -9,7 +9,7 @@ from typing import IO, Any
 
 import numpy as np
 
-from anabranch.data.behavior import CURRENT, Behavior
+from anabranch.data.config import CURRENT, Behavior
 from anabranch.data.formats.arrays.layout import content_of, with_others
 from anabranch.data.formats.arrays.stored import Arrays, Stored, header, reading
 from anabranch.data.formats.content import Content

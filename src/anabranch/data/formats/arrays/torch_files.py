@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 from torch.utils.data import TensorDataset
 
-from anabranch.data.behavior import CURRENT, Behavior
+from anabranch.data.config import CURRENT, Behavior
 from anabranch.data.formats.arrays.choice import in_order
 from anabranch.data.formats.arrays.layout import content_of, with_others
 from anabranch.data.formats.arrays.numpy_files import MAP_ABOVE_BYTES

@@ -13,7 +13,7 @@ from typing import NamedTuple
 import numpy as np
 from PIL import Image, ImageOps, UnidentifiedImageError
 
-from anabranch.data.behavior import CURRENT, Behavior
+from anabranch.data.config import CURRENT, Behavior
 from anabranch.data.progress import with_progress
 from anabranch.data.tensors import Array
 from anabranch.errors import AnabranchError, DataError, UsageError

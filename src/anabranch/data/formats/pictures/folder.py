@@ -12,7 +12,7 @@ from pathlib import Path
 
 import numpy as np
 
-from anabranch.data.behavior import CURRENT, Behavior
+from anabranch.data.config import CURRENT, Behavior
 from anabranch.data.formats.content import Content, Reader
 from anabranch.data.formats.pictures.cifar import cifar_folders, read_cifar_folder
 from anabranch.data.formats.pictures.files import (

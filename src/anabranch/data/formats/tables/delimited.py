@@ -17,7 +17,7 @@ from typing import IO, Any
 import numpy as np
 import pandas as pd
 
-from anabranch.data.behavior import CURRENT, Behavior
+from anabranch.data.config import CURRENT, Behavior
 from anabranch.data.encoding import Words
 from anabranch.data.formats.content import Content, Header, Reader, Schema, TableReader
 from anabranch.data.formats.tables import roles
@@ -38,8 +38,8 @@ from anabranch.data.formats.tables.text import (
     trimmed,
     uncompressed,
 )
+from anabranch.data.labels import places
 from anabranch.data.progress import with_progress
-from anabranch.data.spelling import places
 from anabranch.data.tensors import Array, Origin
 from anabranch.errors import DataError
 from anabranch.utils.formatting import counted

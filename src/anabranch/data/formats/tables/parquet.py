@@ -7,7 +7,7 @@ from typing import Any
 
 import pandas as pd
 
-from anabranch.data.behavior import CURRENT, Behavior
+from anabranch.data.config import CURRENT, Behavior
 from anabranch.data.formats.content import Content, Schema
 from anabranch.data.formats.tables.roles import extract_with_sidecar
 from anabranch.data.formats.tables.table import Table, shrunk

@@ -14,14 +14,14 @@ from pathlib import Path
 import numpy as np
 import pandas as pd
 
-from anabranch.data.behavior import Behavior
+from anabranch.data.config import Behavior
 from anabranch.data.formats.arrays.choice import NO_LABELS
 from anabranch.data.formats.arrays.sidecars import labels_beside
 from anabranch.data.formats.arrays.stored import Stored
 from anabranch.data.formats.content import Content, Schema
 from anabranch.data.formats.tables.numerals import is_date
 from anabranch.data.formats.tables.table import Table
-from anabranch.data.spelling import places
+from anabranch.data.labels import places
 from anabranch.data.tensors import Array
 from anabranch.errors import AnabranchError, DataError, UsageError, flag
 

@@ -14,8 +14,7 @@ from anabranch.strategies.parameter_server.client import BaseClient, Body, Compr
 from anabranch.strategies.parameter_server.encoder import Encoder
 from anabranch.strategies.parameter_server.messages import EpochAnswer, Kind, Tag
 from anabranch.strategies.parameter_server.partition import Partition
-from anabranch.strategies.parameter_server.replicated.holders import FIRST, Holders
-from anabranch.strategies.parameter_server.replicated.messages import ReplicatedHeader
+from anabranch.strategies.parameter_server.replicated.messages import FIRST, Holders, ReplicatedHeader
 from anabranch.strategies.parameter_server.transport import PushInfo, WorkerTotals
 
 SendRequest = Callable[[int, int], Iterator[Request]]

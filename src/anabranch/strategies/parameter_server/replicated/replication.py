@@ -17,10 +17,15 @@ from anabranch.optim import FlatOptimizer
 from anabranch.strategies.parameter_server.encoder import Pushed
 from anabranch.strategies.parameter_server.messages import Outbox, Tag
 from anabranch.strategies.parameter_server.partition import Partition, Piece
-from anabranch.strategies.parameter_server.replicated.holders import FIRST, AllCopiesLost, Holders
-from anabranch.strategies.parameter_server.replicated.messages import Payload, ReplicatedHeader, ServerKind
-from anabranch.strategies.parameter_server.store import ShardStore
-from anabranch.strategies.parameter_server.update import Descend, Update
+from anabranch.strategies.parameter_server.replicated.messages import (
+    FIRST,
+    AllCopiesLost,
+    Holders,
+    Payload,
+    ReplicatedHeader,
+    ServerKind,
+)
+from anabranch.strategies.parameter_server.update import Descend, ShardStore, Update
 
 WEIGHTS = "weights"
 _OPTIMIZER_PREFIX = "rule."

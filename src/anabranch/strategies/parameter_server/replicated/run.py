@@ -21,8 +21,7 @@ from anabranch.strategies.parameter_server.messages import Outbox, Tag
 from anabranch.strategies.parameter_server.partition import Partition, partition
 from anabranch.strategies.parameter_server.plan import Plan, Work
 from anabranch.strategies.parameter_server.replicated.client import ReplicatedClient
-from anabranch.strategies.parameter_server.replicated.holders import AllCopiesLost, holders
-from anabranch.strategies.parameter_server.replicated.messages import Payload
+from anabranch.strategies.parameter_server.replicated.messages import AllCopiesLost, Payload, holders
 from anabranch.strategies.parameter_server.replicated.replication import WEIGHTS, Snapshot, extract_optimizer_state
 from anabranch.strategies.parameter_server.replicated.server import ReplicatedServer
 from anabranch.strategies.parameter_server.served import (

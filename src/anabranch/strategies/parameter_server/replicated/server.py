@@ -11,8 +11,14 @@ from anabranch.comm.compression import Codec
 from anabranch.errors import PeerLost
 from anabranch.strategies.parameter_server.messages import EpochAnswer, Outbox, Tag
 from anabranch.strategies.parameter_server.partition import Partition
-from anabranch.strategies.parameter_server.replicated.holders import FIRST, AllCopiesLost, Holders
-from anabranch.strategies.parameter_server.replicated.messages import Payload, ReplicatedHeader, ServerKind
+from anabranch.strategies.parameter_server.replicated.messages import (
+    FIRST,
+    AllCopiesLost,
+    Holders,
+    Payload,
+    ReplicatedHeader,
+    ServerKind,
+)
 from anabranch.strategies.parameter_server.replicated.replication import Replication
 from anabranch.strategies.parameter_server.shard_server import PushReports, RequestHandler
 from anabranch.strategies.parameter_server.tracker import TaskTracker, Worker

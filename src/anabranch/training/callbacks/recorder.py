@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any
 
 from anabranch.errors import CheckpointError
-from anabranch.training.callback import Callback, Epoch
+from anabranch.training.callbacks.base import Callback, Epoch
 from anabranch.types import Step
 from anabranch.utils.files import storage_error
 

@@ -11,7 +11,7 @@ from rich.progress import BarColumn, Progress, SpinnerColumn, TextColumn, TimeRe
 from rich.text import Text
 
 from anabranch.strategies import Throughput
-from anabranch.training.callback import Callback, Epoch, TaskInfo
+from anabranch.training.callbacks.base import Callback, Epoch, TaskInfo
 from anabranch.types import Step
 from anabranch.utils.formatting import counted
 from anabranch.utils.launch import TERMINAL
