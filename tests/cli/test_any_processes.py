@@ -18,7 +18,7 @@ from anabranch.cli.main import main
 from anabranch.cli.train import restarting
 from anabranch.errors import RunLost
 from anabranch.strategies.catalogue import CATALOGUE, SELF_CONTAINED
-from anabranch.training import journal as polling
+from anabranch.training import journal
 from anabranch.training.journal import RunJournal
 from anabranch.utils import watchdog
 
@@ -44,8 +44,8 @@ def stopped_after(steps):
                 os.kill(os.getpid(), signal.SIGTERM)
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(polling, "SHORT", 0.0)
-        patch.setattr(polling, "PERIOD", 1e-9)
+        patch.setattr(journal, "SHORT", 0.0)
+        patch.setattr(journal, "PERIOD", 1e-9)
         patch.setattr(RunJournal, "on_step", counting)
         yield
 

@@ -31,11 +31,7 @@ from anabranch.utils.torch_modes import with_default_modes
 
 
 def generative_model(model: object, config: Config) -> DBN:
-    """`model`, if it has a distribution.
-
-    Raises:
-        UsageError: it has none.
-    """
+    """`model`, if it has a distribution."""
     if not isinstance(model, DBN) or config.training.pretraining != "contrastive":
         raise UsageError(
             "only RBMs are a model of their data: train a dbn by contrastive divergence, without fine-tuning."

@@ -146,11 +146,7 @@ class FitInputs:
         return {"data": data, **model}
 
     def load(self, config: Config, comm: Communicator | None = None) -> tuple[Dataset, UserObjects]:
-        """The data, and what the trainer needs of the rest. Collective, if the ranks of `comm` have a part each.
-
-        Raises:
-            UsageError, DataError: they do not fit together.
-        """
+        """The data, and what the trainer needs of the rest. Collective, if the ranks of `comm` have a part each."""
         batch_size = config.training.batch_size
         dataset, shape = as_dataset(
             self.data,
@@ -252,11 +248,7 @@ def _numerics(config: Config) -> Numerics:
 
 
 def as_config(given: FitInputs, options: dict[str, Any]) -> Config:
-    """All options of a run, their types checked; those that are None keep their defaults.
-
-    Raises:
-        UsageError: a value has the wrong type, or a momentum goes with no such update rule.
-    """
+    """All options of a run, their types checked; those that are None keep their defaults."""
     said = grouped({name: value for name, value in (options | given.options()).items() if value is not None})
     config = updated(with_usual(Config(), given.name, options["target"]), said, "fit")
     if given.strategy is not None:
@@ -311,11 +303,7 @@ def _modules(config: Config) -> int:
 
 
 def as_cluster(given: object) -> Cluster | None:
-    """The cluster, by its name or file or as it is.
-
-    Raises:
-        UsageError: as `load_cluster`; or it is of another kind.
-    """
+    """The cluster, by its name or file or as it is."""
     if given is None or isinstance(given, Cluster):
         return given
     if not isinstance(given, str | Path):

@@ -133,12 +133,7 @@ _BEYOND = 2.0  # values up to this may be of data in [0, 1], a little outside
 
 
 def own_data(config: Config, noted: Note | None = None) -> Division:
-    """What a run had, unscaled; but encoded as it has `noted`.
-
-    Raises:
-        UsageError: a Python program gave them, or they are no longer there.
-        UsageError, DataError: as `anabranch.data.load`.
-    """
+    """What a run had, unscaled; but encoded as it has `noted`."""
     options = config.data
     if options.data.startswith(PROGRAM):
         raise UsageError(
@@ -213,9 +208,6 @@ def scaling_for(other: Division, own: Scaling, rule: Scale) -> Scaling:
 
     Under `--scale auto` pictures of [0, 1] may stand beside such as run to 16 or 255: the one are the other, scaled
     before.
-
-    Raises:
-        UsageError: no other data of this kind can be what the run has learnt from.
     """
     if rule != "auto" or own.span is None:
         return own

@@ -225,11 +225,7 @@ def _tensors(module: nn.Module, device: torch.device) -> list[tuple[str, Tensor]
 
 
 def share_module(comm: Communicator, module: nn.Module) -> None:
-    """Give `module` rank 0's parameters, buffers and extra state. Collective.
-
-    Raises:
-        UsageError: It has other parameters than rank 0's, or extra state that cannot be sent.
-    """
+    """Give `module` rank 0's parameters, buffers and extra state. Collective."""
     if any(map(is_lazy, module.parameters())):
         raise UsageError(
             f"{name_of(module)} has lazy layers, whose shapes are not known yet: let it see a batch first."
@@ -243,11 +239,7 @@ def share_module(comm: Communicator, module: nn.Module) -> None:
 
 
 def replicas(module: nn.Module, loss: Loss | None, count: int) -> list[tuple[nn.Module, Loss | None]]:
-    """For each of `count` workers of one process a module and its loss: the first has the given ones, others copies.
-
-    Raises:
-        UsageError: it cannot be copied.
-    """
+    """For each of `count` workers of one process a module and its loss: the first has the given ones, others copies."""
     workers, aliases = [(module, loss)], find_aliases(list(module.parameters()))
     for _ in range(count - 1):
         copied, its_loss = _copied(module, loss)

@@ -54,10 +54,6 @@ def own_part(
         part: of its data.
         width: features that the model takes, if that is known.
         noted: of the run's data, in its folder.
-
-    Raises:
-        UsageError: the run had no such part, or its data have changed since.
-        UsageError, DataError: as `anabranch.data.load`.
     """
     chosen: Part = part or config.measured_on
     division = own_data(config, noted)
@@ -93,11 +89,6 @@ def other_part(
         scale: fitted to these data themselves; unless given, they are scaled as the run's data were.
         width: features that the model takes, if that is known.
         noted: of the run's data, in its folder.
-
-    Raises:
-        UsageError: the data have another width, or no such part.
-        DataError: they have a class that the run has not learnt.
-        UsageError, DataError: as `anabranch.data.load`.
     """
     if noted and is_data_missing(config) and (labels, test_fraction, scale) == (None, None, None):
         moved = config.changed(data=data)

@@ -62,11 +62,7 @@ def fitted(
     resume: bool,
     progress: bool,
 ) -> Fit:
-    """Train what was `given`; on ranks that are processes every one calls it, and all get the same.
-
-    Raises:
-        UsageError, DataError: on all ranks, what is wrong on one.
-    """
+    """Train what was `given`; on ranks that are processes every one calls it, and all get the same."""
     world = config.parallel.world
     check_started(world, config.layout.ranks)
     device, module = config.training.device, None if isinstance(given.model, str) else given.model

@@ -29,9 +29,6 @@ def aligned(dataset: Dataset, module: nn.Module, loss: Loss | None, numerics: Nu
 
     Most losses would spread targets [n] against outputs [batch, 1], to [batch, batch], and the network would learn the
     mean of all targets: these get the shape of the outputs. Integers become floating point where only these are taken.
-
-    Raises:
-        UsageError: the loss would spread targets over outputs of another number.
     """
     if loss is None or dataset.train.labels is None or len(dataset.train) < 2:
         return dataset

@@ -84,11 +84,7 @@ def main(arguments: Sequence[str]) -> int:
 
 
 def _checked(options: CalibrateArguments) -> list[int]:
-    """The numbers of ranks to start.
-
-    Raises:
-        UsageError: they cannot be, or the file cannot be written.
-    """
+    """The numbers of ranks to start."""
     path, started = Path(options.out), started_ranks()
     check_named("--out", path)
     if options.findings is not None and not started:

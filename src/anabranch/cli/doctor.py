@@ -51,12 +51,7 @@ class Arguments:
 
 
 def main(arguments: Sequence[str]) -> int:
-    """Run the command; return the exit code: 1 if there is a problem.
-
-    Raises:
-        UsageError: mpirun or srun has started this process.
-        StorageError: the file cannot be written.
-    """
+    """Run the command; return the exit code: 1 if there is a problem."""
     if started_ranks():
         raise UsageError("anabranch doctor starts its own ranks: start it without mpirun or srun.")
     options = tyro.cli(Arguments, args=arguments, prog="anabranch doctor", description=DESCRIPTION)

@@ -229,11 +229,7 @@ def main(arguments: Sequence[str]) -> int:
 
 
 def _check_written(options: Arguments, trained: Trained) -> None:
-    """Refuse to write over what is read, or one result over the other.
-
-    Raises:
-        UsageError: an option names such a file.
-    """
+    """Refuse to write over what is read, or one result over the other."""
     named = (("--json", options.json), ("--predictions", options.predictions))
     files = {option: Path(file) for option, file in named if file is not None}
     for option, path in files.items():

@@ -16,11 +16,7 @@ _NOT_IN_FOLDERS = {".csv", ".json", ".safetensors", ".onnx"}  # which no data se
 
 
 def alone(command: str) -> None:
-    """Refuse to run several times at once.
-
-    Raises:
-        UsageError: mpirun or srun has started more than one rank.
-    """
+    """Refuse to run several times at once."""
     if (ranks := started_ranks()) > 1:
         raise UsageError(
             f"anabranch {command} runs in one process, but {ranks} ranks were started: start it without mpirun or srun."
@@ -41,9 +37,6 @@ def checked_out(asked: str | None, trained: Trained, default: str, *beside: str,
         default: name of the file.
         beside: endings of other files that are written beside it.
         data: as of `check_spared`.
-
-    Raises:
-        UsageError: it ends otherwise, or a file of the run itself, or of its data, would be replaced.
     """
     path, suffix = Path(asked) if asked is not None else trained.folder.path / default, Path(default).suffix
     check_named("--out", path)
@@ -56,11 +49,7 @@ def checked_out(asked: str | None, trained: Trained, default: str, *beside: str,
 
 
 def check_named(option: str, path: Path) -> None:
-    """Refuse what names no file.
-
-    Raises:
-        UsageError: the path is empty, the root, or a folder.
-    """
+    """Refuse what names no file."""
     if not path.name or path.is_dir():
         raise UsageError(f"{option} '{path}' names no file: name one to write.")
 
@@ -74,9 +63,6 @@ def check_spared(trained: Trained, option: str, path: Path, *beside: str, data: 
         path: of that file.
         beside: endings of other files that are written beside it.
         data: the value of --data, if it was given.
-
-    Raises:
-        UsageError: one of them is the run's own, or lies in a folder of its own; or it is of the data.
     """
     check_named(option, path)
     own = {file.resolve() for file in trained.folder.own_paths}

@@ -121,11 +121,7 @@ def parse(arguments: Sequence[str]) -> Arguments:
 
 
 def _checked(options: Arguments) -> Paper:
-    """The paper that is asked for, if its options fit it.
-
-    Raises:
-        UsageError: they do not.
-    """
+    """The paper that is asked for, if its options fit it."""
     if options.paper not in PAPERS:
         raise unknown_name("paper", options.paper, PAPERS)
     if options.jobs is not None and options.jobs < 1:

@@ -114,11 +114,7 @@ def main(arguments: Sequence[str]) -> int:
 
 
 def _checked(options: Arguments, trained: Trained) -> tuple[DBN, int]:
-    """The stack, and the number of the layer.
-
-    Raises:
-        UsageError: an option is out of its range, or the model is no DBN.
-    """
+    """The stack, and the number of the layer."""
     dbn = trained.dbn
     if dbn is None:
         raise UsageError(

@@ -29,9 +29,6 @@ def shared_out(config: Config, cluster: str | None) -> Config:
     Args:
         config: of the run.
         cluster: whose prices count; None: those of an example, with this machine's cores.
-
-    Raises:
-        UsageError: as `anabranch.simulation.planner.choice`.
     """
     started = torch_ranks() or started_ranks()
     processes = started if config.parallel.workers == 1 and started else config.parallel.workers
@@ -62,9 +59,6 @@ def simulated(
         counts: of processes.
         cluster: on which.
         per_node: processes on each node.
-
-    Raises:
-        UsageError: several counts; or as `anabranch.simulation.planner.choice`.
     """
     if len(counts) != 1:
         raise UsageError(

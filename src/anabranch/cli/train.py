@@ -92,9 +92,6 @@ def check_restarts(most: int, *, starting: bool) -> None:
     Args:
         most: restarts that were asked for.
         starting: whether it starts ranks.
-
-    Raises:
-        UsageError: it does not, or the number is none.
     """
     if most < 0:
         raise UsageError(f"a run cannot be restarted {most} times: use --max-restarts 0 or more.")
@@ -296,11 +293,7 @@ def saying_how_to_go_on(folder: RunDirectory) -> Iterator[None]:
 
 
 def _resolved(config: Config, cores: int, *, resume: bool) -> ResolvedRun:
-    """The run that the options alone describe.
-
-    Raises:
-        UsageError, DataError: as `load_data` and `resolve`; or one that goes on has other data than it began with.
-    """
+    """The run that the options alone describe."""
     folder = RunDirectory(Path(config.run.out or ""))
     if resume:
         check_same_workers(folder, config)

@@ -184,11 +184,7 @@ def check_counter(local: Tensor, owner: int, index: int, length: int) -> None:
 
 
 def encode(record: Json) -> bytes:
-    """`record` as UTF-8 JSON.
-
-    Raises:
-        UsageError: `record` holds something that JSON cannot.
-    """
+    """`record` as UTF-8 JSON."""
     try:
         return json.dumps(record).encode()
     except (TypeError, ValueError) as error:

@@ -251,7 +251,6 @@ class CarriedCommunicator:
         self._carrier.post(x, self.rank, self._address(to, tag))
 
     def isend(self, x: Tensor, to: int, tag: int = 0) -> Request:
-        """As `send`."""
         self.send(x, to, tag)
         return Done()
 

@@ -126,11 +126,7 @@ def _reason(error: BaseException, rank: int) -> str:
 
 
 def await_ranks(absent: Callable[[], str]) -> None:
-    """Wait until nobody is `absent`, which names those who are; say so when it takes minutes.
-
-    Raises:
-        UsageError: it takes too long.
-    """
+    """Wait until nobody is `absent`, which names those who are; say so when it takes minutes."""
     try:
         limit = float(os.environ.get(JOIN_SECONDS, _LIMIT))
     except ValueError:

@@ -33,39 +33,32 @@ class Staging(Around):
         self._direct = device.type == "cuda" and abilities.reads_gpus(comm)
 
     def allreduce(self, x: Tensor, op: Op = "sum") -> None:
-        """See `Communicator.allreduce`."""
         with self._message(x, "allreduce") as here:
             self._comm.allreduce(here, op)
 
     def allgather(self, x: Tensor, out: Tensor) -> None:
-        """See `Communicator.allgather`."""
         given, room = self._message(x, "allgather", written=False), self._message(out, "allgather", read=False)
         with given as here, room as gathered:
             self._comm.allgather(here, gathered)
 
     def broadcast(self, x: Tensor, root: int) -> None:
-        """See `Communicator.broadcast`."""
         leads = self.rank == root
         with self._message(x, "broadcast", read=leads, written=not leads) as here:
             self._comm.broadcast(here, root)
 
     def send(self, x: Tensor, to: int, tag: int = 0) -> None:
-        """See `Communicator.send`."""
         with self._message(x, "send", written=False) as here:
             self._comm.send(here, to, tag)
 
     def recv(self, out: Tensor, source: int | None = None, tag: int = 0, timeout: float | None = None) -> int:
-        """See `Communicator.recv`."""
         with self._message(out, "recv", read=False) as here:
             return self._comm.recv(here, source, tag, timeout)
 
     def isend(self, x: Tensor, to: int, tag: int = 0) -> Request:
-        """See `Communicator.isend`."""
         with self._message(x, "send", written=False) as here:  # which lives as long as the request
             return self._comm.isend(here, to, tag)
 
     def irecv(self, out: Tensor, source: int, tag: int = 0) -> Request:
-        """See `Communicator.irecv`."""
         if self._passes(out):
             return self._comm.irecv(out, source, tag)
         checks.check_tensor(out, "recv")
@@ -133,13 +126,11 @@ class _Landing:
         self._over = False
 
     def done(self) -> bool:
-        """See `Request.done`."""
         if self._request.done():
             self._land()
         return self._over
 
     def wait(self) -> None:
-        """See `Request.wait`."""
         self._request.wait()
         self._land()
 
@@ -161,34 +152,27 @@ class _StagedWindow:
         return self._window.local
 
     def get(self, owner: int, out: Tensor, start: int = 0) -> None:
-        """See `Window.get`."""
         here = self._staging._room(out)
         self._window.get(owner, here, start)
         out.copy_(here)
 
     def put(self, owner: int, x: Tensor, start: int = 0) -> None:
-        """See `Window.put`."""
         self._window.put(owner, self._staging._copy(x), start)
 
     def accumulate(self, owner: int, x: Tensor, start: int = 0) -> None:
-        """See `Window.accumulate`."""
         self._window.accumulate(owner, self._staging._copy(x), start)
 
     def get_accumulate(self, owner: int, x: Tensor, out: Tensor, start: int = 0) -> None:
-        """See `Window.get_accumulate`."""
         here = self._staging._room(out)
         self._window.get_accumulate(owner, self._staging._copy(x), here, start)
         out.copy_(here)
 
     def start_get(self, owner: int, out: Tensor, start: int = 0) -> Request:
-        """See `Window.start_get`."""
         here = self._staging._room(out)
         return _Landing(self._window.start_get(owner, here, start), here, out)
 
     def start_accumulate(self, owner: int, x: Tensor, start: int = 0) -> Request:
-        """See `Window.start_accumulate`."""
         return self._window.start_accumulate(owner, self._staging._copy(x), start)
 
     def fetch_add(self, owner: int, index: int, by: int) -> int:
-        """See `Window.fetch_add`."""
         return self._window.fetch_add(owner, index, by)

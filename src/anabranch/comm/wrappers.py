@@ -188,40 +188,32 @@ class _CountingWindow:
 
     @property
     def local(self) -> Tensor:
-        """See `Window.local`."""
         return self._window.local
 
     def get(self, owner: int, out: Tensor, start: int = 0) -> None:
-        """See `Window.get`."""
         self._counting._count("get", out.nbytes)
         self._window.get(owner, out, start)
 
     def put(self, owner: int, x: Tensor, start: int = 0) -> None:
-        """See `Window.put`."""
         self._counting._count("put", x.nbytes)
         self._window.put(owner, x, start)
 
     def accumulate(self, owner: int, x: Tensor, start: int = 0) -> None:
-        """See `Window.accumulate`."""
         self._counting._count("accumulate", x.nbytes)
         self._window.accumulate(owner, x, start)
 
     def get_accumulate(self, owner: int, x: Tensor, out: Tensor, start: int = 0) -> None:
-        """See `Window.get_accumulate`."""
         self._counting._count("get_accumulate", x.nbytes)
         self._window.get_accumulate(owner, x, out, start)
 
     def start_get(self, owner: int, out: Tensor, start: int = 0) -> Request:
-        """See `Window.start_get`."""
         self._counting._count("start_get", out.nbytes)
         return self._window.start_get(owner, out, start)
 
     def start_accumulate(self, owner: int, x: Tensor, start: int = 0) -> Request:
-        """See `Window.start_accumulate`."""
         self._counting._count("start_accumulate", x.nbytes)
         return self._window.start_accumulate(owner, x, start)
 
     def fetch_add(self, owner: int, index: int, by: int) -> int:
-        """See `Window.fetch_add`."""
         self._counting._count("fetch_add", self.local.element_size())
         return self._window.fetch_add(owner, index, by)

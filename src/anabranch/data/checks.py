@@ -14,9 +14,6 @@ def check_part(examples: Examples, classes: int, what: str) -> None:
     """Check one part on its own: not empty, as many labels as rows, classes within [0, classes), finite values.
 
     Memory-mapped features are not read here: `Examples.take` checks them as they are used.
-
-    Raises:
-        DataError: says which number does not fit, and names the first bad row.
     """
     if len(examples) == 0 or examples.width == 0:
         raise DataError(
@@ -34,21 +31,13 @@ def check_part(examples: Examples, classes: int, what: str) -> None:
 
 
 def check_count(rows: int, labels: int, what: str) -> None:
-    """Refuse a number of labels that differs from the number of rows.
-
-    Raises:
-        DataError: gives both numbers.
-    """
+    """Refuse a number of labels that differs from the number of rows."""
     if rows != labels:
         raise DataError(f"{what} has {rows} rows of features but {labels} labels: each row needs exactly one label.")
 
 
 def check_labels(labels: Tensor, classes: int, what: str) -> None:
-    """Refuse labels [n] int64 outside [0, classes).
-
-    Raises:
-        DataError: names the first bad row and its label.
-    """
+    """Refuse labels [n] int64 outside [0, classes)."""
     bad = ((labels < 0) | (labels >= classes)).nonzero()
     if len(bad):
         row = int(bad[0, 0])

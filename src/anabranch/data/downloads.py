@@ -28,11 +28,7 @@ _PLACES = ("mnist", "MNIST", "MNIST/raw", "mnist/MNIST/raw", "mnist/raw", "")  #
 
 
 def data_folder() -> Path | None:
-    """The folder that ANABRANCH_DATA names; None where the variable is unset or empty.
-
-    Raises:
-        UsageError: it names no folder.
-    """
+    """The folder that ANABRANCH_DATA names; None where the variable is unset or empty."""
     value = os.environ.get("ANABRANCH_DATA", "")
     if value and not Path(value).is_dir():
         raise UsageError(f"ANABRANCH_DATA is set to {value}, which is no folder: create it, or unset the variable.")
@@ -63,11 +59,7 @@ def cache() -> Path:
 
 
 def download_mnist(folder: Path, mirrors: Sequence[str] = MIRRORS) -> Path:
-    """Bring the four files into `folder`, each from the first mirror that delivers it whole; files there are kept.
-
-    Raises:
-        UsageError: every mirror failed for a file, or delivered another content.
-    """
+    """Bring the four files into `folder`, each from the first mirror that delivers it whole; files there are kept."""
     for name, checksum in SHA256.items():
         _fetch(name, checksum, folder, mirrors)
     return folder
@@ -98,12 +90,7 @@ _SIDE = 20  # pixels
 
 
 def coursera_digits() -> Content:
-    """The digits of the file in the folder that ANABRANCH_DATA names.
-
-    Raises:
-        UsageError: there is none.
-        DataError: it is damaged.
-    """
+    """The digits of the file in the folder that ANABRANCH_DATA names."""
     home = data_folder()
     file = None if home is None else coursera_digits_in(home)
     if file is not None:
@@ -125,9 +112,6 @@ def read_coursera_digits(path: Path) -> Content:
     """Images [5000, 20, 20] and labels from 0 to 9.
 
     The file calls the digit 0 by the label 10, since MATLAB counts from 1, and stores each image column by column.
-
-    Raises:
-        DataError: the file is damaged, or is no such file.
     """
     found = read_mat(path)
     width = int(np.prod(found.x.shape[1:]))

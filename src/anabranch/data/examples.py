@@ -22,11 +22,7 @@ IdType = Literal["int64", "int32", "int16", "int8", "uint8", "float"]
 
 
 def cast_ids(stored: Tensor, ids: IdType, dtype: torch.dtype) -> Tensor:
-    """Convert `stored` to the dtype that `ids` names, which is `dtype` for "float".
-
-    Raises:
-        DataError: the integer dtype cannot represent a value.
-    """
+    """Convert `stored` to the dtype that `ids` names, which is `dtype` for "float"."""
     if ids == "float":
         return stored.to(dtype)
     target: torch.dtype = getattr(torch, ids)
@@ -208,11 +204,7 @@ def in_memory(
 
 
 def check_finite(x: Tensor, rows: Tensor | None, what: str) -> None:
-    """Refuse NaN and infinite values in `x` [n, features]; `rows` [n] are the rows' numbers, None for 0, 1, 2 ...
-
-    Raises:
-        DataError: names the first bad row.
-    """
+    """Refuse NaN and infinite values in `x` [n, features]; `rows` [n] are the rows' numbers, None for 0, 1, 2 ..."""
     if not x.is_floating_point():
         return
     # isfinite takes temporary memory of the size of its argument, hence chunks.

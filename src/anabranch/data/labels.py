@@ -80,9 +80,6 @@ def number(
         name: of the data.
         classes: how many there are, if the user knows: then labels below that are the classes' own numbers.
         own_numbers: so are all that are whole and not below zero, whether there are such as 0 or not.
-
-    Raises:
-        DataError: they are no labels, or as many as years or keys are.
     """
     found = [plain(part, what) for part, what in zip(parts, whats, strict=True)]
     if any(values.dtype.kind == "U" for values in found):
@@ -109,11 +106,7 @@ def number(
 
 
 def check_number(classes: int, examples: int, high: int, name: str) -> None:
-    """Refuse labels that are years or keys: a model gets an output for every number up to the highest.
-
-    Raises:
-        DataError: there would be more classes than examples, and than 1,000.
-    """
+    """Refuse labels that are years or keys: a model gets an output for every number up to the highest."""
     if classes > max(examples, SURE_CLASSES):
         raise DataError(
             f"{name} has labels up to {high:,}, but only {examples:,} examples: number the classes from 0, "
@@ -123,20 +116,12 @@ def check_number(classes: int, examples: int, high: int, name: str) -> None:
 
 
 def known(parts: Sequence[Array], names: Sequence[str], name: str) -> Numbered:
-    """Plain labels of all parts, numbered as a run has learnt its classes.
-
-    Raises:
-        DataError: as `as_learnt`.
-    """
+    """Plain labels of all parts, numbered as a run has learnt its classes."""
     return Numbered(tuple(as_learnt(part, names, name) for part in parts), tuple(names) if parts else ())
 
 
 def as_learnt(values: Array, names: Sequence[str], what: str) -> Tensor:
-    """Plain labels as the numbers of the classes of these `names`.
-
-    Raises:
-        DataError: there is one that is no such class.
-    """
+    """Plain labels as the numbers of the classes of these `names`."""
     distinct, inverse = np.unique(values, return_inverse=True)
     texts = [str(value) for value in distinct.tolist()]
     known = {text: number for number, text in enumerate(names)}
@@ -186,11 +171,7 @@ def numbers(first: int, count: int) -> tuple[str, ...]:
 
 
 def plain(array: Array, what: str) -> Array:
-    """Labels as they are stored, [n]: int64, or text that is no whole number.
-
-    Raises:
-        DataError: neither whole numbers nor text, or several labels a row.
-    """
+    """Labels as they are stored, [n]: int64, or text that is no whole number."""
     if array.dtype.kind in "OSU":
         return _plain_text(array, what)
     if array.ndim == 2 and 1 not in array.shape and array.dtype.kind in "biuf":
@@ -240,11 +221,7 @@ def named(names: Sequence[str]) -> str:
 
 
 def check_classes(classes: int | None) -> None:
-    """Refuse a number of classes that is none.
-
-    Raises:
-        UsageError: it is below 1.
-    """
+    """Refuse a number of classes that is none."""
     if classes is not None and classes < 1:
         raise UsageError(f"the number of classes is {classes}: it must be 1 or more.")
 
@@ -257,11 +234,7 @@ _FAULTY = 0.1  # of all labels: with fewer decimals they are classes, some of th
 
 
 def is_regression(y: Array | None, problem: Problem | None, what: str) -> bool:
-    """Whether the labels `y` are amounts; a guess is said. Without a `problem` only decimals are.
-
-    Raises:
-        DataError: they are to be, but are no numbers.
-    """
+    """Whether the labels `y` are amounts; a guess is said. Without a `problem` only decimals are."""
     if y is None or y.dtype.kind not in "biuf" or not y.size:
         if problem == "regression":
             odd = [] if y is None else [text for text in map(str, y.flat) if text.strip("+-.,0123456789")]
@@ -283,11 +256,7 @@ def is_regression(y: Array | None, problem: Problem | None, what: str) -> bool:
 
 
 def weight_tensor(weights: object, examples: int) -> Tensor:
-    """[examples] float64.
-
-    Raises:
-        UsageError: they are no such weights.
-    """
+    """[examples] float64."""
     try:
         values = torch.tensor(np.array(array_of(weights), np.float64))
     except (TypeError, ValueError):

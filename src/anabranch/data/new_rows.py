@@ -20,11 +20,7 @@ _VALUES = 1 << 22  # of a part
 
 
 def in_parts(rows: Any, labels: str | None, schema: Schema, header: Header | None) -> Iterator[Content]:
-    """All `rows`, each with its origin; those of a test part come last.
-
-    Raises:
-        UsageError, DataError: they cannot be read, or there are none.
-    """
+    """All `rows`, each with its origin; those of a test part come last."""
     wholes = (
         _stored(os.fspath(rows), labels, schema, header)
         if isinstance(rows, str | os.PathLike)

@@ -28,11 +28,7 @@ def shape_of_pictures(dataset: Dataset) -> tuple[int, ...] | None:
 
 
 def check_taken(known: Sequence[int] | None, taken: Sequence[int], name: str) -> None:
-    """A notice if a model takes the pictures of `name`, whose shape is `known`, for others of as many pixels.
-
-    Raises:
-        UsageError: their channels are last.
-    """
+    """A notice if a model takes the pictures of `name`, whose shape is `known`, for others of as many pixels."""
     if known is None or len(known) != 3 or tuple(known) == tuple(taken):
         return
     check_channels_first(known, name)
@@ -40,11 +36,7 @@ def check_taken(known: Sequence[int] | None, taken: Sequence[int], name: str) ->
 
 
 def check_channels_first(shape: Sequence[int], name: str) -> None:
-    """Refuse pictures of `name` that are height x width x channels: any other use of them would mix up their pixels.
-
-    Raises:
-        UsageError: they are.
-    """
+    """Refuse pictures of `name` that are height x width x channels: any other use of them would mix up their pixels."""
     if shape[0] > _MOST_CHANNELS >= shape[2]:
         raise UsageError(
             f"pictures are taken as channels x height x width, but those of {name} are {_sides(shape)}: move "

@@ -52,9 +52,6 @@ def kind_of(train: Examples, *, pictures: bool, names: Sequence[str] = ()) -> Ki
 
     These are 64 at least, and whole numbers from 0 to 255, or values in [0, 1]. If their columns have `names`, these
     differ in their numbers alone: pixel0, pixel1, and so on; but 400, 404 and so on are the wavelengths of spectra.
-
-    Raises:
-        DataError: as `fit`.
     """
     several = len({re.sub(r"\d+", "0", name) for name in names}) > 1
     spectra = bool(names) and re.fullmatch(r"\d+(\.\d+)?", names[0]) is not None and float(names[0]) > 1
@@ -72,11 +69,7 @@ def is_square(width: int) -> bool:
 
 
 def ranges(train: Examples) -> Ranges:
-    """Look through all unscaled examples.
-
-    Raises:
-        DataError: as `fit`.
-    """
+    """Look through all unscaled examples."""
     low, high, whole = torch.full((train.width,), torch.inf, dtype=torch.float64), None, True
     for x in stored(train):
         least, largest = x.amin(0).double(), x.amax(0).double()
@@ -88,11 +81,7 @@ def ranges(train: Examples) -> Ranges:
 
 
 def stored(train: Examples) -> Iterator[Tensor]:
-    """The features as they are stored, chunk by chunk.
-
-    Raises:
-        DataError: mapped features hold a NaN or an infinite value.
-    """
+    """The features as they are stored, chunk by chunk."""
     if train.mapped:
         chunks = with_progress(train.chunks(dtype=torch.float64), -(-len(train) // CHUNK_ROWS), "looking at the values")
         yield from (batch.x for batch in chunks)

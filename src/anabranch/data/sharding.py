@@ -163,9 +163,6 @@ def arranged(labels: Tensor, deal: str, workers: int, seed: int, *, uniform_prio
 
     With `uniform_prior`, Dirichlet shares are drawn around equal shares instead of the class frequencies. Runs that
     were started with that partition need it to resume.
-
-    Raises:
-        UsageError: there is no such deal.
     """
     n, (kind, number), chance = len(labels), _parsed(deal), numpy_generator(_STREAM, seed)
     places = [shard(n, rank, workers, seed) for rank in range(workers)]

@@ -23,9 +23,6 @@ def feature_tensor(array: Array, what: str) -> tuple[Tensor, ImageShape]:
     """Features [n, ...] flattened to [n, features], and the image shape of [n, h, w] or [n, 1, h, w].
 
     A memory-mapped array in C order stays mapped, unless torch cannot use its type.
-
-    Raises:
-        DataError: not real numbers, or fewer than two dimensions.
     """
     _check_real(array, what)
     if array.ndim < 2:
@@ -50,11 +47,7 @@ def number_classes(array: Array) -> bool:
 
 
 def label_tensor(array: Array, what: str) -> Tensor:
-    """Labels [n], [n, 1] or [1, n] of any real type that hold whole numbers, as [n] int64.
-
-    Raises:
-        DataError: another shape, not numbers, or not whole; names the first bad row.
-    """
+    """Labels [n], [n, 1] or [1, n] of any real type that hold whole numbers, as [n] int64."""
     _check_real(array, what)
     if array.ndim == 0 or array.ndim > 2 or (array.ndim == 2 and 1 not in array.shape):
         raise DataError(f"{what} has shape {list(array.shape)}: labels must be [n], one whole number for each row.")
@@ -70,22 +63,14 @@ def label_tensor(array: Array, what: str) -> Tensor:
 
 
 def target_tensor(array: Array, what: str) -> Tensor:
-    """Targets [n, ...] of a loss of the user's own, of the type that they have.
-
-    Raises:
-        DataError: not numbers, or none for each row.
-    """
+    """Targets [n, ...] of a loss of the user's own, of the type that they have."""
     if array.ndim == 0:
         raise DataError(f"{what} is a single number: targets must be [n] or [n, ...], one entry for each row.")
     return tensor_of(array, what)
 
 
 def tensor_of(array: Array, what: str) -> Tensor:
-    """Numbers of any shape, in their own type if torch has it.
-
-    Raises:
-        DataError: these are none.
-    """
+    """Numbers of any shape, in their own type if torch has it."""
     _check_real(array, what)
     return _tensor(array, what)
 

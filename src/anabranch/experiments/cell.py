@@ -215,12 +215,7 @@ class Outcome:
 
 
 def finished(cell: Cell, folder: Path) -> Outcome | None:
-    """The outcome of `cell` if it was finished in `folder` before.
-
-    Raises:
-        UsageError: another command was run there.
-        CheckpointError: its file cannot be read.
-    """
+    """The outcome of `cell` if it was finished in `folder` before."""
     content = _result(cell, folder)
     if content is None:
         return None

@@ -93,11 +93,7 @@ World = Literal["auto", "simulated", "mpi"]
 
 
 def why_unmeasured(world: World) -> str:
-    """Why nothing is to be measured on MPI; empty where it is.
-
-    Raises:
-        UsageError: `world` is mpi, and MPI cannot be used.
-    """
+    """Why nothing is to be measured on MPI; empty where it is."""
     if world == "simulated":
         return "--world simulated"
     if world == "auto" and cores() < 2:
@@ -143,11 +139,7 @@ _MEET = "from mpi4py import MPI; raise SystemExit(MPI.COMM_WORLD.Get_size() != 2
 
 
 def try_mpi() -> None:
-    """Start two ranks that do nothing but meet.
-
-    Raises:
-        UsageError: there is no mpirun, or no MPI library, or these two do not go together.
-    """
+    """Start two ranks that do nothing but meet."""
     mpirun = find_mpirun()
     if not _succeeds([sys.executable, "-c", _LOAD]):
         raise no_mpi_library()

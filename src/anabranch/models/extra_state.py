@@ -15,11 +15,7 @@ _SEQUENCES: dict[str, type] = {"list": list, "tuple": tuple, "set": set, "Size":
 
 
 def encode(name: str, value: object) -> Tensor:
-    """Encode the state dict entry `name` as the bytes [n] of a JSON text.
-
-    Raises:
-        UsageError: The value contains an object that only pickle could store.
-    """
+    """Encode the state dict entry `name` as the bytes [n] of a JSON text."""
     try:
         text = json.dumps(_to_json(value))
     except TypeError as error:

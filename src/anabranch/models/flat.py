@@ -96,9 +96,6 @@ class FlatParameters:
         weights: The flat tensor [P].
         parts: Its views, in the shapes of the parameters.
         frozen: Indices of the parameters that `pull` has found frozen.
-
-    Raises:
-        UsageError: There are no parameters, or their devices or dtypes do not fit into one tensor.
     """
 
     def __init__(self, parameters: Sequence[nn.Parameter], *, master: bool = False) -> None:
@@ -128,11 +125,7 @@ class FlatParameters:
             restore_aliases(parameters, self.aliases)
 
     def pull(self, *, freeze: bool = True) -> None:
-        """Take over changes to the parameters: new values, a replaced `.data`, and with `freeze` also freezing.
-
-        Raises:
-            UsageError: A parameter has changed its shape, dtype or device.
-        """
+        """Take over changes to the parameters: new values, a replaced `.data`, and with `freeze` also freezing."""
         for index, parameter in enumerate(self.parameters):
             if index in self._aliased:
                 continue

@@ -37,9 +37,6 @@ def mlp(
     By default weights are uniform in ±1/√fan_in (torch's own rule for linear layers, from an explicit generator),
     biases zero. A `start` in the unit interval is Alowaisheq & Dhami's (2015); it saturates the units of a wide layer.
     `dropout` is the probability with which a hidden unit is left out of a training step (Srivastava et al. 2014).
-
-    Raises:
-        UsageError: fewer than two sizes, a size below one, or no probability.
     """
     made = layers(sizes, activation=activation, dropout=dropout, start=start, generator=generator, dtype=dtype)
     network = nn.Sequential(*made)
@@ -56,11 +53,7 @@ def layers(
     generator: torch.Generator | None = None,
     dtype: torch.dtype = torch.float32,
 ) -> Iterator[nn.Module]:
-    """Those of `mlp`, one after another, for whoever has no room for all.
-
-    Raises:
-        UsageError: as `mlp`.
-    """
+    """Those of `mlp`, one after another, for whoever has no room for all."""
     if len(sizes) < 2 or min(sizes) < 1:
         raise UsageError(f"an MLP needs an input and an output size, all positive, but got {list(sizes)}.")
     if not 0 <= dropout < 1:

@@ -282,14 +282,12 @@ class Layers:
         self._objective, self._module, self._worked = objective, module, worked
 
     def outputs(self, x: Tensor) -> Tensor:
-        """See `Part.outputs`."""
         with evaluating(self._module), torch.no_grad():
             found: Tensor = self._module(x)
         self._tell(len(x), back=False)
         return found
 
     def gradient(self, x: Tensor, cost: Cost | None = None, y: Tensor | None = None) -> Slope:
-        """See `Part.gradient`."""
         if not self._module.training:
             self._module.train()
         x = x.detach().requires_grad_(self.number > 0)

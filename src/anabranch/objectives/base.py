@@ -72,11 +72,7 @@ def pattern_dtype(precision: Precision) -> torch.dtype:
 
 
 def check_width(batch: Batch, width: int) -> None:
-    """Refuse a batch that is not [n, width], which a copy would stretch where it has a single column.
-
-    Raises:
-        UsageError: naming both widths.
-    """
+    """Refuse a batch that is not [n, width], which a copy would stretch where it has a single column."""
     if batch.x.dim() != 2 or batch.x.shape[1] != width:
         found = " x ".join(str(size) for size in batch.x.shape)
         raise UsageError(f"a batch of {found} does not fit a model with {width} inputs: give it [examples, {width}].")

@@ -191,11 +191,7 @@ class _Workspace:
 
 
 def check_settings(k: int, chains: int, weight_cost: float) -> None:
-    """Refuse settings of contrastive divergence that mean nothing.
-
-    Raises:
-        UsageError: fewer than one Gibbs step, or a negative number of chains or weight cost.
-    """
+    """Refuse settings of contrastive divergence that mean nothing."""
     if k < 1:
         raise UsageError(f"contrastive divergence needs at least one Gibbs step, not {k}: use 1 or more.")
     if chains < 0:
@@ -204,10 +200,6 @@ def check_settings(k: int, chains: int, weight_cost: float) -> None:
 
 
 def check_sampled(rbm: RBM, *, sampled: bool) -> None:
-    """Refuse to draw Gaussian visible units, which have no binary states.
-
-    Raises:
-        UsageError: they are Gaussian.
-    """
+    """Refuse to draw Gaussian visible units, which have no binary states."""
     if sampled and rbm.units != "bernoulli":
         raise UsageError(f"visible units are drawn where they are binary, not {rbm.units}: take their means.")

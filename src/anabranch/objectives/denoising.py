@@ -88,10 +88,6 @@ class _Workspace:
 
 
 def check_corruption(corruption: float) -> None:
-    """Refuse what is no probability, or leaves nothing of an example.
-
-    Raises:
-        UsageError: it is below 0, 1 or more, or no number.
-    """
+    """Refuse what is no probability, or leaves nothing of an example."""
     if not 0 <= corruption < 1:
         raise UsageError(f"{flag('corruption')} is a probability in [0, 1), not {corruption}: try 0.3.")

@@ -114,11 +114,7 @@ class Layer:
 
 
 def check_weight_cost(weight_cost: float) -> None:
-    """Refuse an L2 cost that is none.
-
-    Raises:
-        UsageError: it is negative or no number.
-    """
+    """Refuse an L2 cost that is none."""
     if not (math.isfinite(weight_cost) and weight_cost >= 0):
         raise UsageError(f"the weight cost must be 0 or more, not {weight_cost}: try 0.0002.")
 

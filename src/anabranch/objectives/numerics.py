@@ -78,7 +78,6 @@ class OwnStates(Noise):
     """Those of our kernels, to the bit."""
 
     def drawn(self, probability: Tensor, place: Place = ALL) -> Tensor:
-        """See `States.drawn`."""
         return threshold_states(probability, self, place)
 
 
@@ -90,7 +89,6 @@ class TorchStates:
         self.seed(seed)
 
     def seed(self, seed: int) -> None:
-        """See `States.seed`."""
         self._generator.manual_seed(seed)
 
     def get_state(self) -> Tensor:
@@ -102,7 +100,6 @@ class TorchStates:
         self._generator.set_state(state)
 
     def drawn(self, probability: Tensor, place: Place = ALL) -> Tensor:
-        """See `States.drawn`."""
         if place == ALL:
             return bernoulli(probability, self._generator)
         (rows, units), (before, after) = probability.shape, place

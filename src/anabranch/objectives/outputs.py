@@ -30,19 +30,15 @@ class FusedUntilFrozen(Wrapped):
         self._fused, self._parameters = fused, list(network.parameters())
 
     def gradient(self, batch: Batch) -> tuple[float, Tensor]:
-        """See `Objective.gradient`."""
         return self._active.gradient(batch)
 
     def gradient_in_parts(self, batch: Batch, ready: Ready) -> tuple[float, Tensor]:
-        """See `Objective.gradient_in_parts`."""
         return self._active.gradient_in_parts(batch, ready)
 
     def gradient_and_factors(self, batch: Batch) -> tuple[float, Tensor, Sequence[SufficientFactors]]:
-        """See `Objective.gradient_and_factors`."""
         return self._active.gradient_and_factors(batch)
 
     def descend(self, batch: Batch, optimizer: FlatOptimizer, *, again: bool = False) -> float:
-        """See `Objective.descend`."""
         return self._active.descend(batch, optimizer, again=again)
 
     def start_epoch(self, seed: int) -> None:

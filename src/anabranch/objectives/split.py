@@ -85,11 +85,7 @@ class SplitBackPropagation(BackPropagation):
         return Objective.gradient_and_factors(self, batch)
 
     def part(self) -> Part:
-        """The layers that are here.
-
-        Raises:
-            UsageError: the network is not cut by layers.
-        """
+        """The layers that are here."""
         number, module, worked = self.network.own_layers()
         own = self.network.plan.stages[number]
         return Layers(self, module, number, self.network.comm, (own.wanted.shape, own.held.shape), worked)

@@ -213,7 +213,6 @@ class StrongWolfe:
     flat: float = 0.9
 
     def length(self, along: Along, cost: float, slope: float) -> float | None:
-        """See `Search`."""
         import numpy as np
         from scipy import optimize  # it takes half a second, for which other rules of updating have no use
 
@@ -255,7 +254,6 @@ class Backtracking:
     most: int = 20
 
     def length(self, along: Along, cost: float, slope: float) -> float | None:
-        """See `Search`."""
         length = 1.0
         for _ in range(self.most):
             value = along(length)[0]
@@ -298,9 +296,6 @@ class Minimiser:
 
         Args:
             anew: the cost is another function now, of other examples, say.
-
-        Raises:
-            DivergedError: the gradient is not finite at a point whose cost is.
         """
         vectors = self._vectors
         if self.cost is None or anew:

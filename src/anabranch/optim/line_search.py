@@ -49,9 +49,6 @@ def check_gradient(cost: float, *, finite: bool) -> None:
 
     A search would take it for a failed step and continue silently. A trial point with a non-finite cost is different:
     the step was too long, and the search shortens it.
-
-    Raises:
-        DivergedError: the cost is finite and the gradient is not.
     """
     if math.isfinite(cost) and not finite:
         raise DivergedError(

@@ -121,11 +121,9 @@ class _ChargedPart:
         self._part, self._charge = part, charge
 
     def outputs(self, x: Tensor) -> Tensor:
-        """See `Part.outputs`."""
         return self._part.outputs(x)
 
     def gradient(self, x: Tensor, cost: Cost | None = None, y: Tensor | None = None) -> Slope:
-        """See `Part.gradient`."""
         found = self._part.gradient(x, cost, y)
         self._charge(len(x))
         return found

@@ -98,9 +98,6 @@ class Job:
         precision: of the arithmetic.
         memory: bytes that a process has.
         copies: numbers that training keeps for each weight, as `anabranch.simulation.replica` counts them.
-
-    Raises:
-        UsageError: the cluster has no room for the processes.
     """
 
     network: nn.Module
@@ -213,11 +210,7 @@ class Choice:
 
 
 def choose(job: Job) -> Choice:
-    """The cheapest way, but for one with fewer ranks a replica that takes hardly longer.
-
-    Raises:
-        UsageError: there is memory for none.
-    """
+    """The cheapest way, but for one with fewer ranks a replica that takes hardly longer."""
     reasons = list[str]()
     found = list(candidates(job, reasons))
     if not found:
@@ -354,9 +347,6 @@ def choice(config: Config, processes: int, cluster: Cluster, per_node: int | Non
         cluster: whose prices count.
         per_node: processes on each node; None: as many as it has cores.
         memory: bytes of a node; None: enough.
-
-    Raises:
-        UsageError: what the run does has no price, its network no sizes, or nothing fits.
     """
     _check(config)
     options = config.training

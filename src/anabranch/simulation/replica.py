@@ -131,11 +131,7 @@ class Outline(NamedTuple):
 
 
 def outline(options: ModelOptions, precision: Precision = "float32") -> Outline:
-    """That of the network which `options` describe.
-
-    Raises:
-        UsageError: it has no sizes of its own, is a deep belief network, or not one of ours.
-    """
+    """That of the network which `options` describe."""
     found = options.description
     if found.kind == "dbn":
         raise UsageError(
@@ -169,11 +165,7 @@ def copies(rule: RuleName = "sgd", momentum: float | None = None) -> int:
 
 
 def parse_memory(text: str) -> float:
-    """Bytes from a text such as 8GB or 1.5 GiB.
-
-    Raises:
-        UsageError: it is no such text.
-    """
+    """Bytes from a text such as 8GB or 1.5 GiB."""
     found = re.fullmatch(r"(\d+(?:\.\d+)?) ?([MGT]i?B)", text.strip(), re.ASCII | re.IGNORECASE)
     scale = {unit.lower(): scale for unit, scale in UNITS.items()}
     if found is None or float(found[1]) == 0:

@@ -53,11 +53,7 @@ class SweepResult:
 
 
 def time_alone(run: ResolvedRun, stage: Stage, *, traced: bool, progress: bool = True) -> SweepResult:
-    """Go through `run` without the mathematics.
-
-    Raises:
-        UsageError: when a task ends depends on what it learns.
-    """
+    """Go through `run` without the mathematics."""
     logger.info(f"{counted(stage.workers, 'simulated worker')}, timing only")
     backend = ClusterBackend(stage, spans=SPANS if traced else 0)
     trainer = TimingTrainer(replace(run, threads=1), backend=backend, display=make_display() if progress else Display())

@@ -178,11 +178,7 @@ class ClusterBackend(Backend):
 
 
 def _clock(comm: Communicator) -> VirtualTime:
-    """That of this rank.
-
-    Raises:
-        UsageError: the world has no virtual time.
-    """
+    """That of this rank."""
     time = virtual_time(comm)
     if time is None:
         raise UsageError(f"{type(comm).__name__} has no virtual clock to charge: run in a SimulatedWorld.")
@@ -234,11 +230,7 @@ class ChargedRows:
 
 
 def make_stage(run: ResolvedRun, cluster: Cluster, per_node: int | None) -> Stage:
-    """The stage for `run`.
-
-    Raises:
-        UsageError: the cluster has no room for the workers, no speed for their work, or no memory that they share.
-    """
+    """The stage for `run`."""
     model = outlined(run.parts.build, run.config.model, run.dataset, run.seed, run.numerics)
     network = None
     if isinstance(model, DBN) and run.finetuning is not None:

@@ -87,11 +87,7 @@ DRAWN = 64  # workers of a time line that people can read
 
 
 def parse_counts(text: str) -> list[int]:
-    """Numbers of workers from a list such as '1,2,4'.
-
-    Raises:
-        UsageError: no list of positive whole numbers.
-    """
+    """Numbers of workers from a list such as '1,2,4'."""
     parts = [part.strip() for part in text.split(",")]
     if not all(part.isascii() and part.isdigit() and int(part) > 0 for part in parts):
         raise UsageError(f"'{text}' is no list of worker counts: write positive numbers with commas, as in 1,2,4,8.")
@@ -99,11 +95,7 @@ def parse_counts(text: str) -> list[int]:
 
 
 def traced_count(counts: Sequence[int], asked: int | None) -> int:
-    """The number of workers whose run gets a time line: as asked, or the largest that can be read; 0 for none.
-
-    Raises:
-        UsageError: it is not among `counts`.
-    """
+    """The number of workers whose run gets a time line: as asked, or the largest that can be read; 0 for none."""
     if asked is None:
         return max((count for count in counts if count <= DRAWN), default=0)
     if asked not in (0, *counts):

@@ -45,11 +45,7 @@ def write_trace(
     cluster: str,
     cut: float = math.inf,
 ) -> None:
-    """Write `trace_events` as JSON, an event a line. Equal input makes equal bytes.
-
-    Raises:
-        StorageError: the place is not writable, or full.
-    """
+    """Write `trace_events` as JSON, an event a line. Equal input makes equal bytes."""
     write_bytes(path, trace_bytes(trace_events(spans, size, node_of, cluster, cut)))
 
 

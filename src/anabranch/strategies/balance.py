@@ -31,9 +31,6 @@ class Dealer:
     Args:
         task: of this rank. What each rank's part is belongs to its checkpoints.
         comm: who takes part.
-
-    Raises:
-        UsageError: the data are a stream, of which a rank sees its own part alone.
     """
 
     def __init__(self, task: Task, comm: Communicator) -> None:

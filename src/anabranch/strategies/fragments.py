@@ -32,11 +32,7 @@ class Fragments:
 
     @classmethod
     def of(cls, every: int, count: int | None, delay: int | None) -> "Fragments":
-        """With what is left open as large as usual, or as fits.
-
-        Raises:
-            UsageError: two would travel at once, or the delay is a whole round.
-        """
+        """With what is left open as large as usual, or as fits."""
         count = count or max(1, min(_FRAGMENTS, every // (delay or 1)))
         delay = min(_DELAY, every // count, every - 1) if delay is None else delay
         if (least := count * max(delay, 1)) > every:

@@ -64,11 +64,7 @@ class FactorMean:
             self._multiply(gradient, every, self._gathered(every, torch.cat(vectors)))
 
     def _agree(self, factors: Sequence[SufficientFactors]) -> list[int]:
-        """The places of the matrices that all ranks want to send as vectors.
-
-        Raises:
-            UsageError: there have to be some.
-        """
+        """The places of the matrices that all ranks want to send as vectors."""
         wished = [one.start for one in chosen(factors, self._push, self._saves)]
         most = torch.tensor([len(wished)])
         self._comm.allreduce(most, op="max")

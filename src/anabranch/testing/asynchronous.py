@@ -55,11 +55,7 @@ def servers(strategy: Strategy) -> int:
 
 
 def hosted(strategy: Strategy) -> list[Strategy]:
-    """`strategy` as it is, or everywhere that its parameters can be.
-
-    Raises:
-        UsageError: it can be nowhere.
-    """
+    """`strategy` as it is, or everywhere that its parameters can be."""
     changed: Any = strategy
     fields = {field.name for field in dataclasses.fields(changed)} if dataclasses.is_dataclass(changed) else set()
     if "hosting" not in fields:

@@ -32,11 +32,7 @@ from anabranch.utils.torch_modes import default_modes
 
 
 def fitting_network(model: ModelDescription, dataset: Dataset) -> ModelDescription:
-    """`model` with nothing left open, for the pictures and classes of `dataset`.
-
-    Raises:
-        UsageError: it does not fit them, or they are no pictures.
-    """
+    """`model` with nothing left open, for the pictures and classes of `dataset`."""
     if not dataset.outputs:
         raise UsageError(f"a {model.kind} learns from labels, but {dataset.name} has none: give labels.")
     described = model.network
@@ -54,11 +50,7 @@ def fitting_network(model: ModelDescription, dataset: Dataset) -> ModelDescripti
 def convolutional(
     model: ModelDescription, activation: Activation, chance: torch.Generator | None, dtype: torch.dtype
 ) -> nn.Sequential:
-    """The network that `model`, with nothing left open, describes.
-
-    Raises:
-        UsageError: a layer does not fit what it gets.
-    """
+    """The network that `model`, with nothing left open, describes."""
     described, shape, outputs = model.network, model.network.shape, model.network.outputs
     if shape is None or outputs is None:
         raise ValueError(f"{model} is still open: decide it first (fitting_network).")
@@ -117,11 +109,7 @@ _NAMED = Named("model", "function", "use dbn:…, mlp:…, or a module in this f
 
 
 def fitting_model(model: ModelDescription, dataset: Dataset, behavior: Behavior = CURRENT) -> ModelDescription:
-    """Return `model` with its sizes. A plain 'dbn' or 'mlp' gets default sizes that fit the data.
-
-    Raises:
-        UsageError: its sizes do not fit the data.
-    """
+    """Return `model` with its sizes. A plain 'dbn' or 'mlp' gets default sizes that fit the data."""
     if model.of_pictures:
         return fitting_network(model, dataset)
     if not model.layered:
@@ -167,11 +155,7 @@ def outlined(
 
 
 def untried_model(options: ModelOptions, seed: int, numerics: Numerics, encoding: Encoding = ()) -> nn.Module:
-    """As `build_model`, where there are no data that a module of the user's own could be tried out on.
-
-    Raises:
-        UsageError: as `build_model`, but for what does not fit the data.
-    """
+    """As `build_model`, where there are no data that a module of the user's own could be tried out on."""
     if not (math.isfinite(options.initial_std) and options.initial_std >= 0):
         raise UsageError(f"the weights' standard deviation must be 0 or more, not {options.initial_std}: try 0.01.")
     if options.description.layered:

@@ -185,11 +185,7 @@ def _check_same_model(
 
 
 def load_newest(folder: Path, rank: int) -> Checkpoint | None:
-    """The newest checkpoint in `folder` as `rank` needs it, or None where there is none yet.
-
-    Raises:
-        CheckpointError: it is damaged.
-    """
+    """The newest checkpoint in `folder` as `rank` needs it, or None where there is none yet."""
     found = list_checkpoints(folder)
     if not found:
         return None
@@ -220,11 +216,7 @@ def find_time_limit_cut(folder: Path, limit: float) -> Path | None:
 
 
 def reopen_checkpoint(checkpoint: Path) -> None:
-    """Make `checkpoint` the newest one and let its ended task continue.
-
-    Raises:
-        StorageError: a later checkpoint cannot be deleted, or the state cannot be written.
-    """
+    """Make `checkpoint` the newest one and let its ended task continue."""
     for later in reversed(list_checkpoints(checkpoint.parent)):
         if int(later.name) > int(checkpoint.name):
             try:
@@ -246,11 +238,7 @@ def _read_progress(checkpoint: Path) -> dict[str, Any]:
 
 
 def set_aside_damaged(folder: Path) -> None:
-    """Rename a damaged newest checkpoint if the one before it is sound, and say so. Before any rank reads one.
-
-    Raises:
-        StorageError: it cannot be renamed.
-    """
+    """Rename a damaged newest checkpoint if the one before it is sound, and say so. Before any rank reads one."""
     found = list_checkpoints(folder)[-KEPT:]
     if len(found) == KEPT and (damage := _damage(found[-1])) and not _damage(found[0]):
         aside = found[-1].with_suffix(".damaged")
@@ -273,11 +261,7 @@ def _damage(checkpoint: Path) -> str:
 
 
 def load_world(folder: Path) -> list[Account]:
-    """Where each rank of a simulated cluster stood at the newest checkpoint in `folder`; empty where there is none.
-
-    Raises:
-        CheckpointError: it is damaged.
-    """
+    """Where each rank of a simulated cluster stood at the newest checkpoint in `folder`; empty where there is none."""
     found = list_checkpoints(folder)
     world = _state(found[-1])["progress"].get("world") if found else None
     return [Account(*account) for account in world or []]

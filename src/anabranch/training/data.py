@@ -28,11 +28,7 @@ from anabranch.utils.status import logger
 
 
 def load_data(config: Config, noted: Note | None = None) -> Dataset:
-    """Load the data and log what was read. `noted` is the data note of a run that is resumed.
-
-    Raises:
-        UsageError, DataError: as `anabranch.data.load`.
-    """
+    """Load the data and log what was read. `noted` is the data note of a run that is resumed."""
     options, looked_at = config.data, config.watched_fraction
     dataset = load(
         options.data,
@@ -59,11 +55,7 @@ def named_id_finder(config: Config, noted: Note | None) -> FindIds | None:
 
 
 def with_validation(dataset: Dataset, config: Config) -> Dataset:
-    """`dataset` with the validation part that training is to look at, if it is.
-
-    Raises:
-        UsageError, DataError: as `anabranch.data.watched`.
-    """
+    """`dataset` with the validation part that training is to look at, if it is."""
     if not (fraction := config.watched_fraction):
         return dataset
     found = watched(dataset, fraction, config.training.seed)
@@ -85,11 +77,6 @@ def same_data(dataset: Dataset, comm: Communicator, folder: RunDirectory | None)
     """`dataset`, compared with what is noted in `folder`, and with rank 0's. Collective.
 
     A run that began under release 0.1.0 gets the data scaled as they were there.
-
-    Raises:
-        DataError: they are others.
-        CheckpointError: on rank 0, the note cannot be read.
-        StorageError: on rank 0, it cannot be written.
     """
     began = _noted(dataset, folder) if comm.rank == 0 and folder else _sketch(dataset)
     first = Sketch.from_json(share_text(offstage(comm), began.as_json()))
@@ -103,12 +90,7 @@ def same_data(dataset: Dataset, comm: Communicator, folder: RunDirectory | None)
 
 
 def check_noted(dataset: Dataset, folder: RunDirectory) -> None:
-    """Refuse other data than those with which the run in `folder` began, if it did.
-
-    Raises:
-        DataError: says what tells them apart.
-        CheckpointError: the note cannot be read.
-    """
+    """Refuse other data than those with which the run in `folder` began, if it did."""
     noted = folder.read_data_note()
     if noted is not None and (difference := _as_in(noted.sketch, dataset)[1]):
         raise DataError(

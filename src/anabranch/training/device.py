@@ -42,9 +42,6 @@ def with_device(config: Config, say: Callable[[str], None]) -> Config:
     Args:
         config: all options.
         say: told where there was a choice, and the CPU was left.
-
-    Raises:
-        UsageError: a GPU was asked for, and there is none.
     """
     training = config.training
     if training.device == "auto" and not gpus.count():
@@ -113,9 +110,6 @@ def with_products(numerics: Numerics, network: nn.Module, examples: int, batch: 
     """With the ways to multiply that suit the largest layer of `network`, unless they were chosen.
 
     `fused` says whether the loss and the ranks allow our own passes through a dense network.
-
-    Raises:
-        UsageError: those that were chosen do not exist.
     """
     ours = numerics.device.type == "cpu" and (isinstance(network, DBN | RBM) or (fused and units_of(network)))
     if numerics.products != "auto":

@@ -81,11 +81,7 @@ class Evaluator:
         return found
 
     def check_finite(self, network: nn.Module, loss: float | None) -> None:
-        """Say that the loss on the test part is no number, which may be due to examples there.
-
-        Raises:
-            DivergedError: nor is it one of training examples: weights may be finite whose outputs are not.
-        """
+        """Say that the loss on the test part is no number, which may be due to examples there."""
         if loss is None or math.isfinite(loss):
             return
         run, examples = self.run, self.run.dataset.train

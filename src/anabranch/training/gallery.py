@@ -172,9 +172,6 @@ def write_gallery(
         dtype: of the model's arithmetic.
         seed: of the sampling.
         sampled: whether a DBN's layers are sampled from; those that were trained as autoencoders cannot be.
-
-    Raises:
-        StorageError: a file cannot be written.
     """
     seen = features(model, dataset.test, dtype)
     shape = _image_shape(dataset, seen)

@@ -39,9 +39,6 @@ def try_out(
 
     Without a `loss` they must be: it is cross-entropy. `original` is what `module` was copied from, if it was;
     `sharing` the option that gives each rank a part of it alone, if one does.
-
-    Raises:
-        UsageError: it is on another device, has nothing to train, or does not fit the data or the loss.
     """
     _check_place(name, module, numerics.device)
     _check_state(name, module)
@@ -116,11 +113,7 @@ def trial_rows(examples: Examples) -> Tensor:
 
 
 def try_alone(name: str, module: nn.Module, dataset: Dataset, remedy: str) -> None:
-    """Let `module` look at a single example as in training: batch normalization, for one, cannot.
-
-    Raises:
-        UsageError: it raised an exception; `remedy` says how no batch is of one example.
-    """
+    """Let `module` look at a single example as in training: batch normalization, for one, cannot."""
     batch = dataset.train.take(torch.arange(1), next(module.parameters()).dtype)
     try:
         with untouched(module):

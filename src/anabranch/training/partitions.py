@@ -29,11 +29,7 @@ _UNEVEN = 1.25  # the largest part over the smallest, from where it is said
 
 
 def check_partitioned(strategy: Strategy, span: int = 1) -> None:
-    """Refuse workers that would need the examples of others, or that have `span` ranks each.
-
-    Raises:
-        UsageError: they are such.
-    """
+    """Refuse workers that would need the examples of others, or that have `span` ranks each."""
     if span > 1 or not is_self_contained(strategy):
         raise UsageError(
             "partitioned needs ranks that all work in step, each on its own examples: use one of "
@@ -53,11 +49,7 @@ def partition_sizes(comm: Communicator, examples: int) -> tuple[int, ...]:
 
 
 def pooled(comm: Communicator, found: Division, scale: Scale) -> tuple[Division, Scaling]:
-    """See `anabranch.data.division.Pool`. Collective.
-
-    Raises:
-        DataError: the parts are not of one data set.
-    """
+    """See `anabranch.data.division.Pool`. Collective."""
     train, test = found.train, found.test
     assert test is not None  # a test fraction was given
     if found.encoding:

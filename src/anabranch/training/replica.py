@@ -112,11 +112,9 @@ class Undivided:
         return self._run.classifier(dbn).to(self._run.numerics.device)
 
     def whole(self, part: nn.Module) -> nn.Module:
-        """It is."""
         return part
 
     def named_loss(self, lost: PeerLost) -> PeerLost:
-        """The same."""
         return lost
 
     def gather(self, _part: nn.Module, _journal: RunJournal) -> None:
@@ -182,11 +180,7 @@ class Divided:
         return state_tensors(self._model)
 
     def model(self, journal: RunJournal) -> nn.Module:
-        """Some hidden units of each layer of a DBN; of another network what its plan gives this rank.
-
-        Raises:
-            UsageError: as `anabranch.models.parallel.plan`.
-        """
+        """Some hidden units of each layer of a DBN; of another network what its plan gives this rank."""
         assert isinstance(journal, ReplicaJournal)
         run, whole = self._run, self._model
         values = self._values(journal)

@@ -157,11 +157,7 @@ class ResolvedRun:
         return self.finetuning if task == plans.FINE_TUNING and self.finetuning else self.training
 
     def shared_out(self, network: nn.Module, inputs: tuple[int, ...], task: str) -> SplitPlan:
-        """How `network`, of the task of that name, is cut for the ranks of a worker.
-
-        Raises:
-            UsageError: as `anabranch.models.parallel.plan`.
-        """
+        """How `network`, of the task of that name, is cut for the ranks of a worker."""
         step = WORD if task == plans.FINE_TUNING else 1  # as the layers were cut that have the weights
         if self.phase_of(task).entry.parts is not None:
             return plan(network, inputs, self.span, "layers", alike=True)

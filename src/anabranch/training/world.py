@@ -51,10 +51,6 @@ def with_world(config: Config) -> Config:
     """`config` with its world decided, and the number of workers that mpirun, srun or torchrun started, if one did.
 
     A rank that a launcher has started also selects its GPU here.
-
-    Raises:
-        UsageError: the number of workers does not fit the world, an option the strategy, or there is no GPU where one
-            was asked for.
     """
     if config.training.device == "cuda":
         gpus.check()
@@ -123,11 +119,7 @@ def joins_nobody(asked: World) -> bool:
 
 
 def check_started(world: World, ranks: int) -> None:
-    """Refuse a program a world of so many processes, which nobody has started or connected; say who is not joined.
-
-    Raises:
-        UsageError: it asks for one.
-    """
+    """Refuse a program a world of so many processes, which nobody has started or connected; say who is not joined."""
     if world not in get_args(World):
         raise unknown_name("world", str(world), get_args(World))
     if world == "mpi":
@@ -197,11 +189,7 @@ def _check_features(config: Config, comm: Communicator) -> None:
 
 
 def check_same_options(config: Config, comm: Communicator) -> None:
-    """Refuse options that differ from rank 0's. Collective.
-
-    Raises:
-        UsageError: names the first that does.
-    """
+    """Refuse options that differ from rank 0's. Collective."""
     mine = {name: _written(config[name]) for name, terms in TERMS.items() if not terms.local}
     first: dict[str, str] = json.loads(share_text(comm, json.dumps(mine)))
 
@@ -217,11 +205,7 @@ def check_same_options(config: Config, comm: Communicator) -> None:
 
 
 def check_shared(folder: Path, comm: Communicator) -> None:
-    """Refuse a folder that is another one on some machine, where its checkpoints would lack a part. Collective.
-
-    Raises:
-        UsageError: names a rank that does not see what rank 0 writes.
-    """
+    """Refuse a folder that is another one on some machine, where its checkpoints would lack a part. Collective."""
     token = folder / share_text(comm, f".shared-{secrets.token_hex(8)}")
 
     def look() -> None:

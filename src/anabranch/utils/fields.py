@@ -121,11 +121,7 @@ def options_of(kind: Any, *, undeclared: bool = False) -> tuple[Option, ...]:
 
 
 def check_ranges(record: Any) -> None:
-    """Reject values outside their declared ranges. Call it in the `__post_init__` of a dataclass with options.
-
-    Raises:
-        UsageError: A value is out of range. The message names the option, its range and its default.
-    """
+    """Reject values outside their declared ranges. Call it in the `__post_init__` of a dataclass with options."""
     for one in options_of(type(record)):
         value = getattr(record, one.name)
         if value is None or not str(one.range) or value in one.range:

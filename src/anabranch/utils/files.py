@@ -28,11 +28,7 @@ def write_bytes(path: Path, content: bytes) -> None:
 
 @contextlib.contextmanager
 def replacing(path: Path) -> Iterator[Path]:
-    """Where to write a file that takes the place of `path` when it is whole.
-
-    Raises:
-        StorageError: as `write_bytes`.
-    """
+    """Where to write a file that takes the place of `path` when it is whole."""
     path = path.resolve()  # of a link, what it leads to is replaced, and not the link
     partial = path.with_name(f".{path.name}.partial")
     try:
@@ -83,11 +79,7 @@ def write_json(path: Path, content: Any) -> None:
 
 
 def make_folder(path: Path) -> None:
-    """Create a folder and those above it, if they are not there.
-
-    Raises:
-        StorageError: the place is not writable.
-    """
+    """Create a folder and those above it, if they are not there."""
     try:
         path.mkdir(parents=True, exist_ok=True)
     except OSError as error:
@@ -95,11 +87,7 @@ def make_folder(path: Path) -> None:
 
 
 def make_writable_folder(path: Path) -> None:
-    """As `make_folder`, and try whether files can be written there: before the work whose result they are to hold.
-
-    Raises:
-        StorageError: they cannot.
-    """
+    """As `make_folder`, and try whether files can be written there: before the work whose result they are to hold."""
     make_folder(path)
     try:
         with tempfile.TemporaryFile(dir=path):

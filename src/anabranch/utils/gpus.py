@@ -18,11 +18,7 @@ def count() -> int:
 
 
 def check() -> None:
-    """Refuse to go on without one.
-
-    Raises:
-        UsageError: says whether it is torch that lacks something, or the machine.
-    """
+    """Refuse to go on without one."""
     if count():
         return
     why = "torch sees no GPU here"
@@ -34,11 +30,7 @@ def check() -> None:
 
 
 def take(place: int) -> None:
-    """Select this process's GPU for good, unless `using` has selected one. `place` is its rank on this machine.
-
-    Raises:
-        UsageError: there is no GPU.
-    """
+    """Select this process's GPU for good, unless `using` has selected one. `place` is its rank on this machine."""
     check()
     if not _SELECTED.get():
         torch.cuda.set_device(place % count())
@@ -51,9 +43,6 @@ def using(place: int, module: torch.nn.Module | None = None) -> Iterator[None]:
     The first of these applies: the GPU that `module` is on, the index of the default device, a current device other
     than 0, and the GPU for `place`, the process's rank on this machine. Device 0 does not count as a choice, because it
     is also current in a program that has chosen none.
-
-    Raises:
-        UsageError: there is no GPU.
     """
     check()
     assigned = place % count()

@@ -31,11 +31,7 @@ class Named:
 
 
 def imported(path: str, named: Named) -> Callable[..., Any]:
-    """What `path`, as in module:function, leads to.
-
-    Raises:
-        UsageError: there is no such module, importing it fails, or it has no such function.
-    """
+    """What `path`, as in module:function, leads to."""
     module_name, _, name = path.partition(":")
     option = flag(named.option)
     if (here := str(Path.cwd())) not in sys.path:

@@ -167,11 +167,7 @@ def _run(
 
 
 def find_mpirun() -> str:
-    """The mpirun of the MPI that mpi4py will load: this environment's own if it has one, else the machine's.
-
-    Raises:
-        UsageError: there is none.
-    """
+    """The mpirun of the MPI that mpi4py will load: this environment's own if it has one, else the machine's."""
     own = Path(sys.executable).parent / "mpirun"
     found = str(own) if own.exists() else shutil.which("mpirun") or shutil.which("mpiexec")
     if found is None:

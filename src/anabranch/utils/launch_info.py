@@ -189,11 +189,7 @@ def killed_by(environment: Mapping[str, str] = os.environ) -> str:
 
 
 def refuse_torchrun(again: str, environment: Mapping[str, str] = os.environ) -> None:
-    """Refuse to look for MPI among several processes of torchrun; `again` is the command that mpirun is to start.
-
-    Raises:
-        UsageError: this is one of them.
-    """
+    """Refuse to look for MPI among several processes of torchrun; `again` is the command that mpirun is to start."""
     if processes := torch_ranks(environment):
         raise UsageError(
             f"torchrun has started {processes} processes, which are no ranks of MPI: start them by  "

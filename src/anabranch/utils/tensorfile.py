@@ -25,11 +25,7 @@ def tensor_bytes(tensors: Mapping[str, Tensor], metadata: dict[str, str] | None 
 
 
 def write_tensors(path: Path, tensors: Mapping[str, Tensor], metadata: dict[str, str] | None = None) -> None:
-    """Write such a file, whole or not at all, straight from the memory where the tensors are.
-
-    Raises:
-        StorageError: as `write_bytes`.
-    """
+    """Write such a file, whole or not at all, straight from the memory where the tensors are."""
     here, addresses = {}, set[int]()
     for name, tensor in tensors.items():
         content = tensor.detach().cpu().contiguous()
@@ -69,11 +65,7 @@ def mapped(length: int, dtype: torch.dtype = torch.float32, folder: Path | None 
 
 
 def tensors_in(path: Path) -> dict[str, Tensor]:
-    """The tensors of a safetensors file, which are read when they are looked at.
-
-    Raises:
-        CheckpointError: as `tensors_from`.
-    """
+    """The tensors of a safetensors file, which are read when they are looked at."""
     try:
         return safetensors.torch.load_file(path)
     except safetensors.SafetensorError as error:
@@ -81,11 +73,7 @@ def tensors_in(path: Path) -> dict[str, Tensor]:
 
 
 def tensors_from(content: bytes, path: Path) -> dict[str, Tensor]:
-    """The tensors of a safetensors file's content.
-
-    Raises:
-        CheckpointError: naming `path`, when the content is damaged.
-    """
+    """The tensors of a safetensors file's content."""
     try:
         return safetensors.torch.load(content)
     except safetensors.SafetensorError as error:

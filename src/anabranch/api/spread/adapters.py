@@ -60,7 +60,6 @@ class OwnLoop(Objective):
 
     @property
     def worth(self) -> float:
-        """See `FlatOptimizer.worth`."""
         return self.learning_rate if isinstance(self._optimizer, SGD) else 1.0
 
     @property
@@ -155,7 +154,6 @@ class OwnTask(Task):
         return cast(FlatOptimizer, self._loop) if weights is self._loop.weights else super().optimizer(rule, weights)
 
     def epochs(self, comm: Communicator, *, stepwise: bool = False) -> Iterator[Iterator[Batch]]:  # noqa: ARG002
-        """See `Task.epochs`."""
         if self.steps % self._length:
             yield self._rest_of_epoch()
         while self._has_next_step():

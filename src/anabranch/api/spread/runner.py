@@ -288,11 +288,7 @@ class Runner:
         self._lockstep = self._built_in
 
     def _agree(self) -> _Agreement:
-        """Compare the ranks before the first exchange of a step. Collective.
-
-        Raises:
-            UsageError: They are at different steps, so that the exchange would pair the wrong messages or hang.
-        """
+        """Compare the ranks before the first exchange of a step. Collective."""
         if self._agreement:
             return self._agreement
         loop, edits, count = self._loop, self.edits, len(self.flat.parameters)

@@ -65,11 +65,7 @@ _DISTRIBUTED_OPTIMIZERS = {"ZeroRedundancyOptimizer", "PostLocalSGDOptimizer"}
 
 
 def unwrap_optimizers(given: Any) -> list[Optimizer]:
-    """Return the torch optimizers in `given`: one or a sequence, each perhaps in a Lightning or Accelerate wrapper.
-
-    Raises:
-        UsageError: There is none, or one cannot be driven by step hooks.
-    """
+    """Return the torch optimizers in `given`: one or a sequence, each perhaps in a Lightning or Accelerate wrapper."""
     optimizers = []
     for optimizer in given if isinstance(given, Sequence) else [given]:
         while hasattr(optimizer, "optimizer"):
@@ -185,10 +181,6 @@ def check_same_weights(
         optimizers: All optimizers that `spread` was given.
         steps: How many steps they have made.
         loaded: Whether any rank has just loaded weights.
-
-    Raises:
-        DivergedError: A parameter is not finite.
-        UsageError: The ranks differ by more than rounding.
     """
     optimized = {id(p) for optimizer in optimizers for group in optimizer.param_groups for p in group["params"]}
     # A frozen parameter may be a mask of infinities.

@@ -67,15 +67,12 @@ class Whole:
     effort = 0.0
 
     def size(self, count: int, dtype: torch.dtype) -> int:
-        """See `Codec`."""
         return _rounded_up(count * dtype.itemsize)
 
     def encode(self, x: Tensor, error: Tensor, message: Tensor) -> None:  # noqa: ARG002
-        """See `Codec`."""
         message[: x.nbytes].view(x.dtype).copy_(x)
 
     def decode(self, message: Tensor, out: Tensor) -> None:
-        """See `Codec`."""
         out.copy_(message[: out.nbytes].view(out.dtype))
 
 
@@ -85,16 +82,13 @@ class BFloat16:
     effort = 1.0
 
     def size(self, count: int, dtype: torch.dtype) -> int:  # noqa: ARG002
-        """See `Codec`."""
         return _rounded_up(2 * count)
 
     def encode(self, x: Tensor, error: Tensor, message: Tensor) -> None:
-        """See `Codec`."""
         if not x.is_meta:
             to_bfloat16(x.numpy(), error.numpy(), Memory(_bfloat16(message, len(x))).array)
 
     def decode(self, message: Tensor, out: Tensor) -> None:
-        """See `Codec`."""
         out.copy_(_bfloat16(message, len(out)))
 
 
@@ -104,17 +98,14 @@ class Int8:
     effort = 1.3
 
     def size(self, count: int, dtype: torch.dtype) -> int:  # noqa: ARG002
-        """See `Codec`."""
         return _rounded_up(4 * -(-count // BLOCK) + count)
 
     def encode(self, x: Tensor, error: Tensor, message: Tensor) -> None:
-        """See `Codec`."""
         if not x.is_meta:
             scales, steps = _scaled(message, len(x))
             to_int8(x.numpy(), error.numpy(), scales.numpy(), steps.numpy())
 
     def decode(self, message: Tensor, out: Tensor) -> None:
-        """See `Codec`."""
         if not out.is_meta:
             scales, steps = _scaled(message, len(out))
             from_int8(scales.numpy(), steps.numpy(), out.numpy())
@@ -128,20 +119,16 @@ class FewBits:
 
     @property
     def effort(self) -> float:
-        """See `Codec`."""
         return 9.0 if self.bits == 1 else 13.0
 
     def size(self, count: int, dtype: torch.dtype) -> int:  # noqa: ARG002
-        """See `Codec`."""
         return _rounded_up(4 * -(-count // GROUP) + -(-count * self.bits // 8))
 
     def encode(self, x: Tensor, error: Tensor, message: Tensor) -> None:
-        """See `Codec`."""
         if not x.is_meta:
             to_few_bits(error.add_(x).numpy(), self.bits, *self._parts(message.zero_(), len(x)))
 
     def decode(self, message: Tensor, out: Tensor) -> None:
-        """See `Codec`."""
         if not out.is_meta:
             from_few_bits(out.numpy(), self.bits, *self._parts(message, len(out)))
 
@@ -162,18 +149,15 @@ class Largest:
     effort: ClassVar[float] = 5.0
 
     def size(self, count: int, dtype: torch.dtype) -> int:  # noqa: ARG002
-        """See `Codec`."""
         regions, rest = divmod(count, REGION)
         return _rounded_up(4 * (regions * self._kept(REGION) + self._kept(rest)))
 
     def encode(self, x: Tensor, error: Tensor, message: Tensor) -> None:
-        """See `Codec`."""
         if not x.is_meta:
             for region, left, (places, values) in self._regions(x, error, message):
                 to_largest(region.numpy(), left.numpy(), places.numpy(), values.numpy())
 
     def decode(self, message: Tensor, out: Tensor) -> None:
-        """See `Codec`."""
         if not out.is_meta:
             for region, _, (places, values) in self._regions(out, out, message):
                 from_largest(places.numpy(), values.numpy(), region.numpy())
@@ -204,7 +188,6 @@ class OfDevice:
         error.copy_(left)
 
     def decode(self, message: Tensor, out: Tensor) -> None:
-        """See `Codec`."""
         found = torch.empty(out.shape, dtype=out.dtype)
         self._codec.decode(message, found)
         out.copy_(found)
@@ -243,11 +226,7 @@ def _scaled(message: Tensor, count: int) -> tuple[Tensor, Tensor]:
 
 
 def codec(name: str) -> Codec | None:
-    """The codec that is called `name`; None of `none`.
-
-    Raises:
-        UsageError: there is no such codec.
-    """
+    """The codec that is called `name`; None of `none`."""
     kind, given, part = name.partition(":")
     plain: dict[str, Codec | None] = {NONE: None, "bf16": BFloat16(), "int8": Int8()}
     plain |= {"fp4": FewBits(4), "1bit": FewBits(1)}
@@ -264,11 +243,7 @@ def codec(name: str) -> Codec | None:
 
 
 def check_compression(name: str) -> None:
-    """Refuse a name that neither `codec` nor `low_rank` knows.
-
-    Raises:
-        UsageError: naming those that there are.
-    """
+    """Refuse a name that neither `codec` nor `low_rank` knows."""
     if not low_rank(name):
         codec(name)
 

@@ -109,9 +109,6 @@ def buffer(x: Tensor) -> NDArray[Any]:
 
     Half precision comes as int16 and what MPI has no type for as bytes: good for moving, not for MPI's arithmetic.
     Ask for it right before MPI takes it: a GPU's memory is ready then, and perhaps not later.
-
-    Raises:
-        UsageError: MPI does not read the memory of `x`.
     """
     flat = x.view(-1) if x.dtype in _NUMPY else x.view(-1).view(torch.int16 if x.dtype in HALF else torch.uint8)
     if x.device.type == "cuda" and is_cuda_aware():

@@ -60,11 +60,7 @@ class MpiWindow:
         self._combine(owner, x, start, MPI.SUM)
 
     def get_accumulate(self, owner: int, x: Tensor, out: Tensor, start: int = 0) -> None:
-        """Add `x` to `owner`'s elements from `start` on, with what they were before in `out`, which is other memory.
-
-        Raises:
-            UsageError: `out` has not the size of `x`.
-        """
+        """Add `x` to `owner`'s elements from `start` on, with what they were before in `out`, which is other memory."""
         self._check("get_accumulate", owner, x, start)
         self._check("get_accumulate", owner, out, start)
         check_exchange(x, out)

@@ -56,9 +56,6 @@ def meet() -> Rendezvous:
 
     The store may outlive them, as torchrun's does over a restart. So each writes a new random word, and confirms the
     list of all words that it reads: one that all have confirmed has no word of the dead.
-
-    Raises:
-        UsageError: they do not find each other.
     """
     store, rank, size = find_store()
     address = "" if torch_ranks() and on_one_machine() else _own_address(store)
@@ -88,11 +85,7 @@ def meet() -> Rendezvous:
 
 
 def find_store() -> tuple[Store, int, int]:
-    """That of the program's own process group, or else of the launcher; this process's rank, and how many there are.
-
-    Raises:
-        UsageError: it cannot be reached.
-    """
+    """That of the program's own process group, or else of the launcher; this process's rank, and how many there are."""
     if size := group_ranks():
         return PrefixStore("anabranch", dist.distributed_c10d._get_default_store()), dist.get_rank(), size
     return _launchers_store()
@@ -171,11 +164,7 @@ class ProcessGroup(Protocol):
 
 
 def make_group(met: Rendezvous, name: str, rank: int, size: int) -> ProcessGroup:
-    """The group `name`, in which this process is `rank` of `size`. Collective among them.
-
-    Raises:
-        UsageError: they cannot connect.
-    """
+    """The group `name`, in which this process is `rank` of `size`. Collective among them."""
     gloo: Any = ProcessGroupGloo
     options, named = gloo._Options(), os.environ.get(INTERFACES, "")
     options._timeout = PATIENCE

@@ -11,11 +11,7 @@ from anabranch.utils.launch_info import group_ranks, torch_ranks
 
 
 def join(expected: int) -> TorchCommunicator:
-    """The communicator of all ranks; the same one at each call.
-
-    Raises:
-        UsageError: another number was started, or they do not find each other.
-    """
+    """The communicator of all ranks; the same one at each call."""
     started = group_ranks() or torch_ranks() or 1
     if started != expected:
         raise UsageError(

@@ -40,11 +40,7 @@ class Augmentation:
 
     @classmethod
     def parse(cls, text: str) -> "Augmentation":
-        """What `text` describes: terms between commas; those that follow a recipe change it.
-
-        Raises:
-            UsageError: a term is none, stands twice, or has a value out of its range.
-        """
+        """What `text` describes: terms between commas; those that follow a recipe change it."""
         first, *others = terms = [term.strip() for term in text.split(",")]
         base = cls.parse(RECIPES[first]) if first in RECIPES else cls()
         terms = others if first in RECIPES else terms

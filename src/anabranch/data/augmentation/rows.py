@@ -106,9 +106,6 @@ def augmented(
     """The training examples of `dataset`, which every epoch changes within `ranges`; None leaves them as they are.
 
     Another thread may change them `ahead`, unless a program's own code makes them, which may use what all share.
-
-    Raises:
-        UsageError: they are no pictures, or would be moved out of sight.
     """
     if ranges is None:
         return dataset.train
@@ -218,11 +215,7 @@ def made_ahead(make: Callable[[Given], Made], givens: Iterable[Given], depth: in
 
 
 def picture_shape(dataset: Dataset, ranges: Augmentation) -> tuple[int, int, int]:
-    """(channels, height, width) of the pictures of `dataset`, which `ranges` are to change.
-
-    Raises:
-        UsageError: they are no pictures, have their channels last, or would be moved out of sight.
-    """
+    """(channels, height, width) of the pictures of `dataset`, which `ranges` are to change."""
     shape = shape_of_pictures(dataset)
     if shape is None or len(shape) != 3:
         raise UsageError(
@@ -235,11 +228,7 @@ def picture_shape(dataset: Dataset, ranges: Augmentation) -> tuple[int, int, int
 
 
 def check_in_sight(ranges: Augmentation, height: int, width: int) -> None:
-    """Refuse to move pictures of this size away.
-
-    Raises:
-        UsageError: `ranges` would.
-    """
+    """Refuse to move pictures of this size away."""
     if ranges.reach >= min(height, width):
         raise UsageError(
             f"{flag('augment')} would move pictures of {height} x {width} pixels by up to {ranges.reach:g}, out of "

@@ -66,11 +66,7 @@ def together(samples: Sequence[Sample], joined: Callable[[list[Array]], Array]) 
 
 
 def check_alike(sample: Sample, first: Sample, row: int, first_row: int, what: str, *, shapes: bool = True) -> None:
-    """Refuse an item that cannot be in one batch with the first: for its fields or, if these matter, its `shapes`.
-
-    Raises:
-        DataError: says what tells them apart.
-    """
+    """Refuse an item that cannot be in one batch with the first: for its fields or, if these matter, its `shapes`."""
     if sample.form != first.form:
         raise DataError(
             f"item {row} of {what} is {sample}, but item {first_row} is {first}: give all items the same fields."
@@ -90,9 +86,6 @@ def sample_of(item: Any, what: str) -> Sample:
     """What `item` holds: x, (x, y), (a, b, …, y), ((a, b), y), ({"a": …}, y), or a dict with one of `TARGETS`.
 
     A list or tuple of plain numbers is one input, a row.
-
-    Raises:
-        DataError: it holds no input.
     """
     target = None
     if isinstance(item, dict):

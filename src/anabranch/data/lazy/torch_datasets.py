@@ -51,11 +51,7 @@ class Items:
         return len(self)
 
     def read(self, rows: Array, epoch: int) -> Sample:
-        """The items of these numbers, as they are in `epoch`, together.
-
-        Raises:
-            DataError: they differ in their shapes, or in what they hold.
-        """
+        """The items of these numbers, as they are in `epoch`, together."""
         chosen = rows if self.order is None else self.order(epoch)[rows]
         seeds = seeds_of(derive_seed(self.seed, _ITEMS_STREAM, epoch), rows)
         if self.kept is not None:
@@ -65,11 +61,7 @@ class Items:
             return self.batch(items, rows)
 
     def batch(self, items: list[Any], rows: Array) -> Sample:
-        """These items together; `rows` are their numbers.
-
-        Raises:
-            DataError: as `read`.
-        """
+        """These items together; `rows` are their numbers."""
         if self.collate is not None:
             return replace(sample_of(self.collate(items), f"a batch of {self.what}"), several=True)
         samples = [sample_of(item, f"item {row} of {self.what}") for row, item in zip(rows, items, strict=True)]
@@ -79,11 +71,7 @@ class Items:
         return replace(found, several=found.several or self.as_is)
 
     def blocks(self) -> Iterator[tuple[Array, Sample]]:
-        """Those that are `looked_at` in order, as they are in epoch 0, some at a time with their numbers.
-
-        Raises:
-            DataError: there are none; or as `read`.
-        """
+        """Those that are `looked_at` in order, as they are in epoch 0, some at a time with their numbers."""
         if not len(self):
             raise DataError(f"{self.what} is empty: it needs at least one example.")
         size = _BLOCK if self.collate is None else 1  # a batch of one has nothing to be aligned with

@@ -47,11 +47,7 @@ def frame_content(frame: Any, labels: str | None, schema: Schema) -> Content:
 
 
 def table_content(data: Any, test: Any, labels: str | None, schema: Schema) -> Content:
-    """Of `data` that are a table, and of `test` data of the same kind, if there are any; its notes are said.
-
-    Raises:
-        UsageError, DataError: as `roles.content`; or the two are not alike.
-    """
+    """Of `data` that are a table, and of `test` data of the same kind, if there are any; its notes are said."""
     paired, frames = not is_frame(data), [features_of(part) for part in (data, test) if part is not None]
     if test is not None and (is_frame(test) == paired or not is_frame(frames[1]) or set(frames[0]) != set(frames[1])):
         raise UsageError(

@@ -52,9 +52,6 @@ def taken_from(
         length: of an epoch of a stream.
         trained: whether these are training data, whose order matters.
         anew: whether items are to be asked for again in every epoch.
-
-    Raises:
-        UsageError: its items are batches already.
     """
     if loader.batch_sampler is None:
         raise UsageError(
@@ -144,12 +141,7 @@ def from_torch(
 
 
 def arrays_of(dataset: TorchDataset[Any], what: str) -> tuple[Array, Array | None]:
-    """The features [n, ...] and labels [n, ...] of all its items; `what` names it in messages.
-
-    Raises:
-        UsageError: it has no length.
-        DataError: it is empty, or its items differ in their shapes.
-    """
+    """The features [n, ...] and labels [n, ...] of all its items; `what` names it in messages."""
     if isinstance(dataset, TensorDataset):
         return _from_tensors(dataset.tensors, what)
     if isinstance(dataset, IterableDataset) or not isinstance(dataset, Sized):

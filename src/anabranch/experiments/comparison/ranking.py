@@ -56,9 +56,6 @@ def interval(values: Sequence[float], grain: float = 0.0) -> Interval:
         values: at least one.
         grain: the least standard deviation that they are taken to have, for equal values of a coarse measure are no
             proof.
-
-    Raises:
-        ValueError: there are none.
     """
     if not values:
         raise ValueError("no values have no mean")

@@ -104,11 +104,7 @@ class Terms:
 
 
 def contenders(text: str, workers: int) -> tuple[Contender, ...]:
-    """One process, and the strategies in `text`, separated by commas, each perhaps with options of its own.
-
-    Raises:
-        UsageError: a strategy is unknown, or named twice, or there is none.
-    """
+    """One process, and the strategies in `text`, separated by commas, each perhaps with options of its own."""
     found = [Contender(ALONE, "averaging", 1)]
     for part in text.split(","):
         words = _words(part)
@@ -209,11 +205,7 @@ def shared_words(config: Config) -> tuple[str, ...]:
 
 
 def check_own(options: Sequence[str], name: str) -> None:
-    """Refuse, among the options of the strategy called `name`, those that must be the same for all.
-
-    Raises:
-        UsageError: naming the first.
-    """
+    """Refuse, among the options of the strategy called `name`, those that must be the same for all."""
     same = OWN | _OF_ALL | {name for name, group in GROUP_OF.items() if group in _GROUPS_OF_ALL}
     for word in options:
         flag = word.partition("=")[0]

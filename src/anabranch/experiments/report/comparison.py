@@ -23,11 +23,7 @@ def is_comparison(folder: Path) -> bool:
 
 
 def comparison_page(folder: Path) -> Page:
-    """The page of the comparison in `folder`.
-
-    Raises:
-        CheckpointError: a file is damaged.
-    """
+    """The page of the comparison in `folder`."""
     comparison: Json = read_json(folder / "comparison.json")
     measure = measure_of(comparison["terms"].get("finetuning"))
     environment = folder / "environment.json"

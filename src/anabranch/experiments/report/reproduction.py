@@ -202,11 +202,7 @@ def is_reproduction(folder: Path) -> bool:
 
 
 def read_results(folder: Path) -> Json:
-    """The results in `folder`.
-
-    Raises:
-        CheckpointError: the file is damaged.
-    """
+    """The results in `folder`."""
     content: Json = read_json(folder / "results.json")
     return content
 

@@ -19,12 +19,7 @@ UNIMPORTANT = {("run", "out"), ("run", "checkpoint_seconds")}
 
 
 def read_runs(folders: Sequence[Path]) -> list[Run]:
-    """The runs in `folders`; a simulation's are all of its own.
-
-    Raises:
-        UsageError: a folder has none.
-        CheckpointError: a file is damaged.
-    """
+    """The runs in `folders`; a simulation's are all of its own."""
     found: list[Path] = []
     for folder in dict.fromkeys(folder.resolve() for folder in folders):
         inner = [run.path for run in RunDirectory.find_in_sweep(folder)]

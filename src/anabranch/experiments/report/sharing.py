@@ -21,11 +21,7 @@ def is_sharing(folder: Path) -> bool:
 
 
 def sharing_page(folder: Path) -> Page:
-    """The page of what is there.
-
-    Raises:
-        CheckpointError: a file is damaged.
-    """
+    """The page of what is there."""
     content, cluster = read_json(folder / SHARES), read_toml(folder / "cluster.toml")
     try:
         best = content["best"]

@@ -50,11 +50,7 @@ def is_simulation(folder: Path) -> bool:
 
 
 def read_sweep(folder: Path) -> Sweep:
-    """Read the simulation in `folder`.
-
-    Raises:
-        CheckpointError: a file is damaged.
-    """
+    """Read the simulation in `folder`."""
     rows = relative(sorted(read_json(folder / "sweep.json"), key=lambda row: int(row["workers"])))
     runs = runs_of(folder)
     config = runs[0].config if runs else read_toml(folder / "options.toml")

@@ -113,11 +113,7 @@ class Ways(NamedTuple):
 
     @classmethod
     def named(cls, name: str, dtype: torch.dtype) -> "Ways":
-        """By one name for all, or three between commas.
-
-        Raises:
-            UsageError: there is no such way for this type.
-        """
+        """By one name for all, or three between commas."""
         known, names = available(dtype), ["torch"] if name == PLAIN else name.split(",")
         if len(names) not in (1, 3) or not known.keys() >= set(names):
             raise UsageError(

@@ -126,11 +126,7 @@ def pooled(side: int, size: int, stride: int) -> int:
 
 
 def parse(text: str) -> Layer:
-    """The layer that `text` describes.
-
-    Raises:
-        UsageError: it describes none; the sentence has no end yet.
-    """
+    """The layer that `text` describes."""
     match = _FORM.fullmatch(text)
     if match is None:
         raise _no_layer(text)
@@ -219,11 +215,7 @@ class Convolutional:
 
     @classmethod
     def parse(cls, text: str) -> "Convolutional":
-        """From `1x28x28-conv32@5-max2-256-10`; either part may be left out, and the channels of grey pictures.
-
-        Raises:
-            UsageError: it describes no network; the sentence has no end yet.
-        """
+        """From `1x28x28-conv32@5-max2-256-10`; either part may be left out, and the channels of grey pictures."""
         first, *rest = text.split("-")
         if match := _SHAPE.fullmatch(first):
             channels, height, width = (int(number or 1) for number in match.groups())
@@ -244,11 +236,7 @@ class Convolutional:
         return self if self.layers else replace(self, layers=usual_layers(self.shape, outputs))
 
     def shapes(self) -> list[Shape]:
-        """What each layer gets, and at last the outputs.
-
-        Raises:
-            UsageError: a layer does not fit what it gets.
-        """
+        """What each layer gets, and at last the outputs."""
         assert self.shape is not None  # decided by now
         shapes, flat = [self.shape], False
         for number, layer in enumerate(self.layers, 1):

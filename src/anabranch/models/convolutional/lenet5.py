@@ -62,9 +62,6 @@ def lenet5(
 
     The logits are the negative squared distances to the codes of the ten digits; or, with `softmax`, the outputs of one
     more layer, for any classes.
-
-    Raises:
-        UsageError: pictures of another shape, or other classes than ten digits without a softmax.
     """
     if shape not in ((1, SIDE, SIDE), (1, PADDED, PADDED)):
         raise UsageError(

@@ -57,11 +57,7 @@ def layers(
     generator: torch.Generator | None = None,
     dtype: torch.dtype = torch.float32,
 ) -> Iterator[nn.Module]:
-    """Those of `network`, one after another, for whoever has no room for all.
-
-    Raises:
-        UsageError: as `network`.
-    """
+    """Those of `network`, one after another, for whoever has no room for all."""
     shapes = description.shapes()
     if description.outputs is None:
         raise UsageError(

@@ -84,7 +84,6 @@ class _Maps:
         return {}
 
     def part(self, _start: int, _stop: int) -> nn.Module:
-        """The same."""
         return copy.copy(self.module)
 
 

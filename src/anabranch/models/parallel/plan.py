@@ -201,10 +201,6 @@ def plan(
         cut: by what.
         step: units that are not parted.
         alike: whether layers count alike where ranks have some of their own, whatever their work.
-
-    Raises:
-        UsageError: it is no sequence, has fewer layers than ranks where it is cut by layers, or one that cannot be
-            computed in parts; the sentence names it.
     """
     option = "parts" if alike else "split"
     cells = list(cells_of(network, inputs, option))
@@ -329,11 +325,7 @@ def _check_apart(cell: Cell) -> None:
 
 
 def _owners(cells: Sequence[Cell], ranks: int, option: str, *, alike: bool) -> list[int]:
-    """Who computes each layer: neighbours the same rank, so that the one with the most has as little as can be.
-
-    Raises:
-        UsageError: fewer layers are trained than there are ranks.
-    """
+    """Who computes each layer: neighbours the same rank, so that the one with the most has as little as can be."""
     trained = [cell.number for cell in cells if learns(cell)]
     if len(trained) < ranks:
         otherwise = "" if option == "parts" else f", or {flag('cut')} units"

@@ -35,19 +35,15 @@ class Concerted(Around):
         self._replica = replica
 
     def allreduce(self, x: Tensor, op: Op = "sum") -> None:
-        """See `Communicator.allreduce`."""
         self._comm.allreduce(x, op)
 
     def allgather(self, x: Tensor, out: Tensor) -> None:
-        """See `Communicator.allgather`."""
         self._comm.allgather(x, out)
 
     def broadcast(self, x: Tensor, root: int) -> None:
-        """See `Communicator.broadcast`."""
         self._comm.broadcast(x, root)
 
     def send(self, x: Tensor, to: int, tag: int = 0) -> None:
-        """See `Communicator.send`."""
         with suppress(PeerLost):
             self._comm.send(x, to, tag)
 
@@ -73,14 +69,12 @@ class Concerted(Around):
         return self._comm.recv(out, found, tag) if self._replica.rank else found
 
     def isend(self, x: Tensor, to: int, tag: int = 0) -> Request:
-        """See `Communicator.isend`."""
         try:
             return _Concerted(self._comm.isend(x, to, tag), self._told)
         except PeerLost:
             return Done()
 
     def irecv(self, out: Tensor, source: int, tag: int = 0) -> Request:
-        """See `Communicator.irecv`."""
         return _Concerted(self._comm.irecv(out, source, tag), self._told)
 
     def clock(self) -> float:
@@ -88,7 +82,6 @@ class Concerted(Around):
         return float(self._told(torch.tensor([self._comm.clock()], dtype=torch.float64)))
 
     def over_parts(self, sums: Tensor) -> Tensor:
-        """See `anabranch.comm.abilities`."""
         with self._together():
             self._replica.allreduce(sums)
         return sums
@@ -134,7 +127,6 @@ class _Concerted:
         self._request, self._told, self._over = request, told, False
 
     def done(self) -> bool:
-        """See `Request.done`."""
         if not self._over:
             self._over = bool(self._told(torch.tensor([self._is_over()])))
             if self._over:
@@ -142,7 +134,6 @@ class _Concerted:
         return self._over
 
     def wait(self) -> None:
-        """See `Request.wait`."""
         with suppress(PeerLost):
             self._request.wait()
         self._over = True

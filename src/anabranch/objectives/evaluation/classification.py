@@ -137,9 +137,6 @@ def judge(network: nn.Module, batches: Iterable[Batch], outputs: Outputs = "soft
     """Judge `network`, from [batch, features] to logits [batch, classes], by labelled batches, in one pass.
 
     There is one batch at least; labels are below the number of classes.
-
-    Raises:
-        ValueError: a batch has no labels.
     """
     counts, taken = torch.zeros(0, dtype=torch.int64), Counter[tuple[int, int]]()
     loss, worst = 0.0, list[Mistake]()

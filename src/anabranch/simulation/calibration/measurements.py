@@ -72,11 +72,7 @@ class Measurements:
     measured: tuple[Measured, ...] = ()
 
     def write(self, path: Path) -> None:
-        """Write them as JSON.
-
-        Raises:
-            StorageError: the place is not writable.
-        """
+        """Write them as JSON."""
         write_json(path, dump_dataclass(self))
 
     @classmethod

@@ -97,11 +97,7 @@ def alone(link: Link, size: float) -> float:
 
 
 def link_between(network: Network) -> Link:
-    """The link between two nodes.
-
-    Raises:
-        UsageError: there is none.
-    """
+    """The link between two nodes."""
     if network.between is None:
         raise UsageError("the ranks lie on several nodes, but the cluster has no link for them: add [network.between].")
     return network.between
@@ -406,9 +402,6 @@ def price(cluster: Cluster, operation: str, size: float, shape: Shape) -> Price:
 
     What was measured goes before what is modelled, except where a master was asked for, which nobody measured.
     A measured time includes the call itself; a modelled one gets `interface_latency` more.
-
-    Raises:
-        UsageError: there is no such operation, or no link that it needs.
     """
     network = cluster.network
     if shape.ranks == 1:

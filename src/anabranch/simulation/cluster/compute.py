@@ -78,11 +78,7 @@ def augmentation_seconds(speed: AugmentationSpeed, pixels: int, batch: int, *, e
 
 
 def fitting(compute: Sequence[Speed], kind: LoadKind, precision: Precision) -> Speed:
-    """The first of the speeds that holds for such an objective in such arithmetic.
-
-    Raises:
-        UsageError: none does.
-    """
+    """The first of the speeds that holds for such an objective in such arithmetic."""
     for speed in compute:
         if speed.precision in (None, precision) and speed.kind in (None, kind):
             return speed

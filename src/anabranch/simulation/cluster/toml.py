@@ -34,11 +34,7 @@ def load_cluster(name_or_path: str) -> Cluster:
 
 
 def from_tables(content: dict[str, Any], source: str) -> Cluster:
-    """The cluster that complete tables describe, without `based_on`.
-
-    Raises:
-        UsageError: an option that is missing, does not exist or cannot be; naming `source`, the table and the option.
-    """
+    """The cluster that complete tables describe, without `based_on`."""
     cluster = load_dataclass(Cluster, content, source, _IF_MISSING)
     for measured in cluster.measured:
         if measured.operation not in (known := ["allreduce", *OPERATIONS]):
@@ -57,9 +53,6 @@ def is_kept(cluster: Cluster, path: Path, *, augmented: bool = True) -> bool:
     """Whether the file that an earlier start has kept at `path`, made by `to_toml`, describes `cluster`.
 
     Without pictures that are `augmented`, their price does not matter.
-
-    Raises:
-        CheckpointError: it is damaged.
     """
     try:
         content = read_tables(path, "cluster")
@@ -73,9 +66,6 @@ def is_same(cluster: Cluster, content: dict[str, Any], path: Path, *, augmented:
 
     Clusters are compared, and not what is written of them: options that are newer than the file have their defaults.
     What `about` tells people does not matter, nor does the price of augmentation where nothing is `augmented`.
-
-    Raises:
-        CheckpointError: it is damaged.
     """
     try:
         then = from_tables(content, str(path))

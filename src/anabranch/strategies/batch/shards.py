@@ -47,7 +47,6 @@ class VectorShard:
         return self._vectors.dots(pairs)
 
     def combine(self, name: str, terms: Terms) -> None:
-        """See `Vectors`."""
         self._vectors.combine(name, terms)
 
 
@@ -115,7 +114,6 @@ class Coordinated:
         return over_parts(self._comm, total).tolist()
 
     def combine(self, name: str, terms: Terms) -> None:
-        """See `Vectors`."""
         numbers = [each for term, factor in terms.items() for each in (self._number(term), factor)]
         what = WorkReport(ReportKind.COMBINE, portion=len(numbers), vector=self._number(name))
         self.tell(what, torch.tensor(numbers, dtype=torch.float64))

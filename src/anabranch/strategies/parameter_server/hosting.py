@@ -109,11 +109,7 @@ def replica_option() -> Any:
 
 
 def check_replicas(workers: int, hosting: Hosting) -> None:
-    """Refuse replicas of several `workers` that have no servers to exchange with.
-
-    Raises:
-        UsageError: naming what to use instead.
-    """
+    """Refuse replicas of several `workers` that have no servers to exchange with."""
     if workers > 1 and hosting.kind != "ranks":
         raise UsageError(
             f"{flag('workers_per_replica')} {workers} needs ranks that serve the parameters to the replicas, which "

@@ -39,11 +39,7 @@ FIGURES = 5  # that rank 0 has of every rank
 
 
 def check_one_sided(update: Update) -> None:
-    """Refuse an update that cannot be put together from additions.
-
-    Raises:
-        UsageError: naming the rule.
-    """
+    """Refuse an update that cannot be put together from additions."""
     if not isinstance(update, Descend):
         return
     rule = update.rule
@@ -319,12 +315,10 @@ class Racing:
         self.accumulate(owner, x, start)
 
     def start_get(self, owner: int, out: Tensor, start: int = 0) -> Request:
-        """As `get`."""
         self.get(owner, out, start)
         return Done()
 
     def start_accumulate(self, owner: int, x: Tensor, start: int = 0) -> Request:
-        """As `accumulate`."""
         self.accumulate(owner, x, start)
         return Done()
 

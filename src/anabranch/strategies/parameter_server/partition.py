@@ -69,11 +69,7 @@ class Partition:
 
 
 def partition(parameters: int, owners: int, placing: Placing, itemsize: int = 4) -> Partition:
-    """Cut `parameters` of `itemsize` bytes for `owners`, by the rule `placing`.
-
-    Raises:
-        UsageError: nothing to cut, or nobody to own it.
-    """
+    """Cut `parameters` of `itemsize` bytes for `owners`, by the rule `placing`."""
     if parameters < 1 or owners < 1:
         raise UsageError(f"{parameters} parameters cannot be shared out among {owners} owners: give 1 or more of both.")
     if placing == "contiguous":

@@ -39,11 +39,7 @@ def quorum_option(default: float | None = None) -> Any:
 
 
 def check_quorum(part: float | None, hosting: Hosting) -> None:
-    """Refuse a quorum where nobody can wait for it.
-
-    Raises:
-        UsageError: naming what to use instead.
-    """
+    """Refuse a quorum where nobody can wait for it."""
     if part is not None and hosting.kind != "ranks":
         raise UsageError(
             f"{flag('quorum')} {part:g} needs a rank that tells workers when an epoch ends, which {flag('server')} "

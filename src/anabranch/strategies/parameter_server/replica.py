@@ -35,11 +35,7 @@ class Unpushed:
         self._places: set[int] | None = None  # of the matrices that all these gradients have factors of
 
     def gradient(self, batch: Batch) -> tuple[float, Tensor]:
-        """As the objective's.
-
-        Raises:
-            UsageError: it names no factors, and has to.
-        """
+        """As the objective's."""
         self._kept += [one.kept() for one in self._last]
         loss, gradient, found = self._objective.gradient_and_factors(batch)
         if self._must and not found:

@@ -28,11 +28,7 @@ _DTYPES = {2: torch.bfloat16, 4: torch.float32, 8: torch.float64}  # by the byte
 
 
 def check_push(push: Push, compress: str) -> None:
-    """Refuse what no push is made of, and vectors that are to be compressed.
-
-    Raises:
-        UsageError: naming the choices.
-    """
+    """Refuse what no push is made of, and vectors that are to be compressed."""
     if push not in get_args(Push):
         raise UsageError(f"{flag('push')} {push} is none of gradients, vectors and auto.")
     if push != GRADIENTS and compress != NONE:

@@ -42,10 +42,6 @@ class Recorder(Callback):
     """Appends to `steps.jsonl`. What lies beyond `kept`, from a run that broke off, is cut away.
 
     The file is open only while lines are written, so that a run may end by any exception and leave nothing open.
-
-    Raises:
-        CheckpointError: the record is no longer the one that `kept` describes.
-        StorageError: it cannot be written.
     """
 
     def __init__(self, path: Path, kept: Extent | None = None) -> None:
@@ -88,11 +84,7 @@ class Recorder(Callback):
         return [self._length, self._digest.hexdigest(), waiting]
 
     def flush(self) -> Extent:
-        """Bring everything to the disk; return how much that is.
-
-        Raises:
-            StorageError: the disk is full, or fails.
-        """
+        """Bring everything to the disk; return how much that is."""
         self._write(to_disk=True)
         return Extent(self._length, self._digest.hexdigest())
 

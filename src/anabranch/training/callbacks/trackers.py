@@ -34,11 +34,7 @@ FIGURES = ("loss", "error", "test_error", "test_loss", "log_likelihood", "learni
 
 
 def check_tensorboard() -> None:
-    """Refuse to begin a run whose event files could not be written.
-
-    Raises:
-        UsageError: TensorBoard is not installed.
-    """
+    """Refuse to begin a run whose event files could not be written."""
     if importlib.util.find_spec("tensorboard") is None:
         raise UsageError(
             f"{flag('tensorboard')} needs the package tensorboard, which is not installed: pip install "
@@ -47,11 +43,7 @@ def check_tensorboard() -> None:
 
 
 class EventFiles(Callback):
-    """Keeps the event files in `folder` like the record at `record`, which may have some lines already.
-
-    Raises:
-        StorageError: the folder cannot be written.
-    """
+    """Keeps the event files in `folder` like the record at `record`, which may have some lines already."""
 
     def __init__(self, folder: Path, record: Path) -> None:
         self._folder = folder
@@ -133,11 +125,7 @@ class TimeLimit(Callback):
 
 
 def check_tracker(name: str) -> None:
-    """Refuse one that is not installed.
-
-    Raises:
-        UsageError: it is not.
-    """
+    """Refuse one that is not installed."""
     if importlib.util.find_spec(name) is None:
         raise UsageError(f"{flag('track', name)} needs that package: pip install {name}")
 

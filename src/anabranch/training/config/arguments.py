@@ -129,9 +129,6 @@ def check_unread(folder: Path, made: str, *files: tuple[str, str | None, str]) -
         folder: the value of --out.
         made: a file that lies there if the command has written there before: then all those files are its own.
         files: an option, the file that it names, and the name of the result that may be the same.
-
-    Raises:
-        UsageError: one is.
     """
     for option, file, result in () if (folder / made).exists() else files:
         path = folder / result

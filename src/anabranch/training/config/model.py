@@ -34,11 +34,7 @@ class ModelDescription:
 
     @classmethod
     def parse(cls, text: str) -> "ModelDescription":
-        """From dbn, mlp:784-500-10, cnn:28x28-conv32@5-max2-10, lenet5, module:function, or python:Class.
-
-        Raises:
-            UsageError: an unknown kind, or sizes that are none.
-        """
+        """From dbn, mlp:784-500-10, cnn:28x28-conv32@5-max2-10, lenet5, module:function, or python:Class."""
         kind, _, rest = text.partition(":")
         if kind in LAYERED:
             return cls(kind, _sizes(text, rest) if rest else ())

@@ -170,11 +170,7 @@ class _Processes:
 
     @property
     def span(self) -> int:
-        """Ranks of each worker, once `split` is decided.
-
-        Raises:
-            UsageError: it is not.
-        """
+        """Ranks of each worker, once `split` is decided."""
         if self.split == "auto":
             raise UsageError(
                 f"{flag('split')} auto is decided by the commands train and simulate alone: give a number of ranks."
@@ -218,11 +214,7 @@ class RankLayout:
 
     @classmethod
     def of(cls, options: ParallelOptions, entries: Collection[Capabilities]) -> "RankLayout":
-        """Return the layout of a run whose strategies have these capabilities.
-
-        Raises:
-            UsageError: there is no such server, or it does not go with the split.
-        """
+        """Return the layout of a run whose strategies have these capabilities."""
         said, copies = options.of_strategy(), options.copies
         parts = next((said.get("parts", entry.parts) for entry in entries if entry.parts is not None), None)
         span = parts or options.span
@@ -259,11 +251,7 @@ class RankLayout:
         return self.carriers or self.ranks
 
     def workers_among(self, started: int) -> int:
-        """How many workers so many ranks make, which a launcher has `started`.
-
-        Raises:
-            UsageError: none, or not as many as were asked for.
-        """
+        """How many workers so many ranks make, which a launcher has `started`."""
         idle = self.servers * self.span + self.data_servers
         if (started - idle) % self.span:
             raise UsageError(

@@ -92,11 +92,7 @@ class PhaseOptions:
 
     @property
     def rule(self) -> Rule:
-        """The update rule, once the momenta are settled.
-
-        Raises:
-            UsageError: an option is out of its range.
-        """
+        """The update rule, once the momenta are settled."""
         momentum, early = _known(self.momentum), _known(self.early_momentum)
         return Rule(
             self.optimizer,
@@ -114,11 +110,7 @@ class PhaseOptions:
 
     @property
     def stopping(self) -> Stopping:
-        """When the phase ends; of a DBN's training each layer's part.
-
-        Raises:
-            UsageError: an option is out of its range.
-        """
+        """When the phase ends; of a DBN's training each layer's part."""
         if self.stop == "convergence" and (self.patience is not None or self.keep == "best"):
             raise UsageError(
                 f"{flag('stop')} convergence watches the error of training, but {flag('patience')} and {flag('keep')} "
@@ -129,11 +121,7 @@ class PhaseOptions:
         return Convergence(self.tolerance, self.epochs) if self.stop == "convergence" else FixedEpochs(self.epochs)
 
     def check_momenta(self) -> None:
-        """Refuse a momentum that the update rule does not have.
-
-        Raises:
-            UsageError: naming both.
-        """
+        """Refuse a momentum that the update rule does not have."""
         asked = self.momentum or self.early_momentum
         if asked and self.optimizer != "sgd":
             raise UsageError(
@@ -177,11 +165,7 @@ class Draw:
 
     @classmethod
     def parse(cls, text: str | None) -> "Draw":
-        """What the option says: names with commas between; None and an empty text: nothing.
-
-        Raises:
-            UsageError: a name is unknown.
-        """
+        """What the option says: names with commas between; None and an empty text: nothing."""
         known = [field.name for field in fields(cls)]
         names = [name.strip() for name in text.split(",")] if text else []
         for name in names:

@@ -91,11 +91,7 @@ class DataOptions:
 
     @cached_property
     def augmentation(self) -> Augmentation | None:
-        """What `augment` says.
-
-        Raises:
-            UsageError: it describes no augmentation.
-        """
+        """What `augment` says."""
         return None if self.augment is None else Augmentation.parse(self.augment)
 
 
@@ -125,11 +121,7 @@ class ModelOptions:
 
     @cached_property
     def description(self) -> ModelDescription:
-        """What `model` says.
-
-        Raises:
-            UsageError: it describes no model.
-        """
+        """What `model` says."""
         return ModelDescription.parse(self.model)
 
 
@@ -227,22 +219,14 @@ class TrainingOptions:
 
     @property
     def precision(self) -> Precision:
-        """`dtype`, once it is decided.
-
-        Raises:
-            ValueError: it still is auto.
-        """
+        """`dtype`, once it is decided."""
         if self.dtype == "auto":
             raise ValueError("dtype is still auto: decide it first (anabranch.training.device.decided).")
         return self.dtype
 
     @property
     def place(self) -> torch.device:
-        """`device`, once it is decided.
-
-        Raises:
-            ValueError: it still is auto.
-        """
+        """`device`, once it is decided."""
         if self.device == "auto":
             raise ValueError("device is still auto: decide it first (anabranch.training.device.with_device).")
         return torch.device(self.device)
@@ -345,11 +329,7 @@ class Config:
 
     @cached_property
     def layout(self) -> RankLayout:
-        """The run's ranks.
-
-        Raises:
-            UsageError: as `RankLayout.of`.
-        """
+        """The run's ranks."""
         return RankLayout.of(self.parallel, self.all_capabilities)
 
     def is_user_strategy(self, name: str) -> bool:

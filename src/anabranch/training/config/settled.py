@@ -38,9 +38,6 @@ def settled(
         variance: of the examples' columns, where visible units are Gaussian.
         offset: squared length of the examples' mean, where a network gets them as rows.
         parameters: how many the model has, if that is known.
-
-    Raises:
-        UsageError: there is no such strategy.
     """
     if layerwise is None:
         layerwise = config.model.description.kind == "dbn"

@@ -52,11 +52,7 @@ STORED = Config(training=TrainingOptions(steps="plain", products="plain"), run=R
 
 
 def preset(name: str) -> Config:
-    """The options of a paper's experiment.
-
-    Raises:
-        UsageError: no such preset.
-    """
+    """The options of a paper's experiment."""
     if name not in PRESETS:
         raise unknown_name("preset", name, PRESETS)
     return updated(Config(), PRESETS[name], f"preset {name}")
@@ -87,11 +83,7 @@ def read_toml(path: Path, base: Config, *, with_out: bool = True) -> Config:
 
 
 def stored_config(path: Path) -> Config:
-    """The options of the run whose `config.toml` this is.
-
-    Raises:
-        UsageError: as `read_toml`.
-    """
+    """The options of the run whose `config.toml` this is."""
     return read_toml(path, STORED)
 
 

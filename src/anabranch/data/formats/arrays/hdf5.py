@@ -30,12 +30,7 @@ def is_hdf5(path: Path) -> bool:
 
 
 def read_hdf5(path: Path, labels: str | None = None, /, *, behavior: Behavior = CURRENT) -> Content:
-    """Features, labels and perhaps a test part, by the names of the arrays; groups belong to these: train/images.
-
-    Raises:
-        DataError: the file is damaged, or has no features.
-        UsageError: it may not be read, has no array `labels`, h5py is missing, or there is not enough memory.
-    """
+    """Features, labels and perhaps a test part, by the names of the arrays; groups belong to these: train/images."""
     try:
         import h5py
     except ImportError as error:

@@ -53,11 +53,7 @@ def beside(path: Path, x: Stored, header: Header, labels: str | None = None) -> 
 
 
 def labels_beside(path: Path, x: Stored, header: Header, labels: str | None, notes: list[str]) -> Path | None:
-    """The file beside `path` that has its labels, as for `beside`; `notes` gets sentences about what does not fit.
-
-    Raises:
-        DataError, UsageError: as `beside`.
-    """
+    """The file beside `path` that has its labels, as for `beside`; `notes` gets sentences about what does not fit."""
     if labels is None:
         return _labels(path, x, _others(path), header, notes)
     return None if labels == NO_LABELS else _of_user(path, _others(path), labels)

@@ -76,12 +76,7 @@ def kind(dtype: np.dtype[np.generic]) -> Kind:
 
 
 def fetch(array: Stored, name: str, path: Path) -> Array:
-    """The values of the array `name` of `path`.
-
-    Raises:
-        DataError: it is damaged, or no numbers or text.
-        UsageError: there is not enough memory.
-    """
+    """The values of the array `name` of `path`."""
     if array.kind != "objects":
         with reading(path, name, array.size):
             found = array.read()
@@ -97,12 +92,7 @@ def fetch(array: Stored, name: str, path: Path) -> Array:
 
 @contextmanager
 def reading(path: Path, name: str = "", size: int | None = None) -> Iterator[None]:
-    """Whatever fails in here ends in one sentence about `path`, and the array `name` of `size` bytes in it.
-
-    Raises:
-        UsageError: the file is not there or may not be read, or there is not enough memory.
-        DataError: it is damaged.
-    """
+    """Whatever fails in here ends in one sentence about `path`, and the array `name` of `size` bytes in it."""
     try:
         yield
     except AnabranchError:

@@ -40,10 +40,6 @@ def read_cifar_folder(path: Path, labels: str | None = None, /) -> Content:
     """Both parts as [n, 3, 32, 32]; their labels are names where a file has these, and else numbers.
 
     `labels` chooses those of CIFAR-100: "fine" (100 classes, also unless given), or "coarse" (20).
-
-    Raises:
-        UsageError: the training part is missing, it is the version for Python, or there are no such labels.
-        DataError: a batch is damaged.
     """
     if _is_pickled(path):
         raise _pickled(path)
@@ -62,12 +58,7 @@ def read_cifar_folder(path: Path, labels: str | None = None, /) -> Content:
 
 
 def read_cifar_file(path: Path, labels: str | None = None, /) -> Content:
-    """The pictures of one batch, with `labels` as of a folder.
-
-    Raises:
-        UsageError: there is no such file, it is one for Python, or there are no such labels.
-        DataError: it is damaged.
-    """
+    """The pictures of one batch, with `labels` as of a folder."""
     if beginning(path, 1) == _PICKLE:
         raise _pickled(path)
     return Content(*_read([path], labels), images=True)

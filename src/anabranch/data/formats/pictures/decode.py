@@ -42,10 +42,6 @@ def read_pictures(files: Sequence[Path], folder: Path, *, behavior: Behavior = C
     They run from 0 to 255, as uint8; with greys of 16 bits, that have values between, as float32. Where a picture is
     transparent it is white, as on paper; or black, where all drawings are white. One that the camera marked as turned
     is turned upright. Of an animation or a document the first picture counts.
-
-    Raises:
-        UsageError: a file cannot be read.
-        DataError: a file is damaged or no picture, or two have different sizes.
     """
     with exclusive(warnings.catch_warnings()):
         warnings.simplefilter("ignore")  # Pillow's, of damage to what is not used here

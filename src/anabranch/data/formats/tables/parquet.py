@@ -58,11 +58,7 @@ def _opened(path: Path, labels: str | None = None, left_out: list[str] | None = 
 
 
 def _table(path: Path, found: Any) -> Table:
-    """The columns as pandas has them.
-
-    Raises:
-        DataError: a column holds lists, or other things than one value a row.
-    """
+    """The columns as pandas has them."""
     from pyarrow import types
 
     for column in found.schema:

@@ -17,12 +17,7 @@ _LINE = re.compile(rb"\s*(?:" + _NUMBER + rb"(?:\s+(?:qid:\d+|\d+:" + _NUMBER + 
 
 
 def read_svmlight(path: Path, labels: str | None = None, /) -> Content:
-    """Features, of which those that are not written are 0, and the labels at the beginning of the lines.
-
-    Raises:
-        DataError: a line is written in another way; it is named.
-        UsageError: the file cannot be read, its features do not fit the memory, or `labels` names something else.
-    """
+    """Features, of which those that are not written are 0, and the labels at the beginning of the lines."""
     if labels not in (None, "first", "none"):
         raise UsageError(f"the labels of {path} begin its lines: leave {flag('labels')} out, or give none.")
     from sklearn.datasets import load_svmlight_file  # here: it takes its time to import

@@ -142,11 +142,7 @@ class Table:
         return [str(value) for value in values], same[codes]
 
     def _decimal(self, raw: dict[int, tuple[list[str], npt.NDArray[np.int64]]]) -> str:
-        """The sign that this table's numbers must have.
-
-        Raises:
-            DataError: 1,234 may be two numbers.
-        """
+        """The sign that this table's numbers must have."""
         if any(kind.kind == "f" for kinds in self._kinds for kind in kinds.values()):
             return "."
         signs = decimal_signs(value for values, _ in raw.values() for value in values)
@@ -169,11 +165,7 @@ class Table:
         return at in self.texts and self.texts[at].words
 
     def values(self, at: int) -> Array:
-        """A column as it is, for labels: numbers, or texts.
-
-        Raises:
-            DataError: a value is missing, or is no number among numbers.
-        """
+        """A column as it is, for labels: numbers, or texts."""
         texts = self.texts.get(at)
         if texts is None:
             array = np.concatenate([frame[at].to_numpy() for frame in self.frames])
@@ -191,11 +183,7 @@ class Table:
         return np.asarray(texts.values, dtype=np.str_)[texts.codes]
 
     def features(self, columns: list[int]) -> Array:
-        """Columns of numbers as one array [rows, columns] of the smallest type; the table is empty afterwards.
-
-        Raises:
-            DataError: a column holds text, or a value is missing or infinite.
-        """
+        """Columns of numbers as one array [rows, columns] of the smallest type; the table is empty afterwards."""
         self.check_texts(columns)
         written = {at: self.texts[at].array() for at in columns if at in self.texts}
         native = {at: to for to, at in enumerate(columns) if at not in written}
@@ -278,11 +266,7 @@ class Table:
             )
 
     def check_texts(self, columns: list[int]) -> None:
-        """Say what is wrong with columns that hold texts instead of numbers.
-
-        Raises:
-            DataError: the first fault.
-        """
+        """Say what is wrong with columns that hold texts instead of numbers."""
         found = [at for at in columns if at in self.texts]
         for at in found:
             texts = self.texts[at]
