@@ -1,6 +1,6 @@
 """scikit-learn estimators.
 
-It is that of `anabranch train` without its files: on simulated workers, or on the processes of a group.
+They use the `Trainer` of `anabranch train`, on simulated workers or on the processes of a group, and write no files.
 """
 
 from anabranch.estimators.cnn import CNNClassifier

@@ -17,8 +17,8 @@ from anabranch.estimators.inputs import Matrix
 from anabranch.estimators.network import NetworkEstimator
 from anabranch.estimators.parameters import (
     in_its_manner,
+    rate_name,
 )
-from anabranch.estimators.sklearn_compat import rate_name
 from anabranch.estimators.workers import Workers, workers_of
 from anabranch.kernels import Array
 from anabranch.objectives import Outputs

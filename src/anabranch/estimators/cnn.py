@@ -13,8 +13,7 @@ from anabranch.errors import UsageError
 from anabranch.estimators.classifier import NetworkClassifier
 from anabranch.estimators.inputs import ImageShape, Matrix, SparseRows, as_rows, as_tensor, picture_shape, tell_range
 from anabranch.estimators.network import Auto, ClassWeight
-from anabranch.estimators.parameters import Arithmetic, RandomState, in_its_manner
-from anabranch.estimators.sklearn_compat import training_options, units
+from anabranch.estimators.parameters import Arithmetic, RandomState, in_its_manner, training_options, units
 from anabranch.estimators.workers import Workers
 from anabranch.models import Activation
 from anabranch.models.convolutional import Convolutional, FullyConnected, Shape

@@ -11,21 +11,23 @@ from torch import nn
 from anabranch.data.ranges import is_square
 from anabranch.errors import UsageError
 from anabranch.estimators.inputs import tell_range
-from anabranch.estimators.layered import LayeredClassifier
+from anabranch.estimators.mlp import LayeredClassifier
 from anabranch.estimators.network import Auto, ClassWeight
 from anabranch.estimators.parameters import (
     Arithmetic,
     RandomState,
     choice,
     chosen,
+    learning_rate,
     precision,
     real,
     real_or_none,
     seed_of,
+    solver,
+    suggested,
     whole,
 )
 from anabranch.estimators.rbm import BernoulliRBM
-from anabranch.estimators.sklearn_compat import learning_rate, solver, suggested
 from anabranch.estimators.workers import Workers
 from anabranch.estimators.workload import NetworkPlan
 from anabranch.models import DBN, Activation

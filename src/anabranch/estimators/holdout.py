@@ -1,7 +1,7 @@
-"""Early stopping: the split of the validation examples, and a network's error on them."""
+"""Early stopping: the split of the validation examples, a network's error on them, and its best weights."""
 
 from dataclasses import dataclass
-from math import ceil
+from math import ceil, inf
 from typing import Any
 
 import numpy as np
@@ -15,6 +15,7 @@ from anabranch.estimators.inputs import CHUNK, Labelled
 from anabranch.kernels import Array
 from anabranch.models.modes import evaluating
 from anabranch.objectives import Outputs
+from anabranch.training.callback import Callback, Epoch
 
 
 def divided(labels: Tensor, fraction: float, random_state: Any) -> tuple[Array, Array]:
@@ -69,3 +70,55 @@ class HeldOut:
                 missed = logits.argmax(1) != batch.y if batch.y.dim() == 1 else ((logits > 0) != (batch.y > 0)).any(1)
                 wrong += int(missed.sum())
         return wrong, len(share)
+
+
+class BestWeights(Callback):
+    """A callback that keeps the weights of the first epoch with the highest validation score.
+
+    It ignores the epochs before `track` is called, which are those of pretraining.
+
+    Attributes:
+        score: The highest score.
+        scores: The score of each epoch.
+    """
+
+    def __init__(self) -> None:
+        self.score, self.scores = -inf, list[float]()
+        self._parameters: list[nn.Parameter] = []
+        self._weights: list[Tensor] = []
+
+    def track(self, network: nn.Module, score: float) -> None:
+        """Start to follow `network`, whose current weights have this score."""
+        self._parameters = list(network.parameters())
+        self._keep(score)
+
+    def on_epoch(self, epoch: Epoch) -> None:
+        """Record the score of the epoch, and keep the weights if it is the highest so far."""
+        if self._parameters:
+            self.scores.append(1 - epoch.error)
+            if self.scores[-1] > self.score:
+                self._keep(self.scores[-1])
+
+    @torch.no_grad()
+    def restore(self) -> None:
+        """Copy the best weights back into the network."""
+        for parameter, best in zip(self._parameters, self._weights, strict=True):
+            parameter.copy_(best)
+
+    def _keep(self, score: float) -> None:
+        self.score, self._weights = score, [parameter.detach().clone() for parameter in self._parameters]
+
+
+@dataclass(frozen=True)
+class EarlyStopping:
+    """The validation examples of a fit, and the callback that keeps its best weights.
+
+    Attributes:
+        held_out: The examples that are not trained on.
+        best: The callback, which must be given to the `Trainer`.
+        warm: Whether the initial weights compete with those of the epochs.
+    """
+
+    held_out: HeldOut
+    best: BestWeights
+    warm: bool

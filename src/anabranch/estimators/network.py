@@ -17,7 +17,7 @@ from torch import Tensor, nn
 from anabranch.data.examples import Rows
 from anabranch.data.labels import weight_tensor
 from anabranch.errors import UsageError
-from anabranch.estimators.holdout import HeldOut, divided
+from anabranch.estimators.holdout import BestWeights, EarlyStopping, HeldOut, divided
 from anabranch.estimators.inputs import Labelled, Matrix, as_tensor, fill, rows_of, tell_range, weights_of
 from anabranch.estimators.parameters import (
     Arithmetic,
@@ -25,8 +25,10 @@ from anabranch.estimators.parameters import (
     accepted,
     choice,
     chosen,
+    course,
     fitting,
     in_its_manner,
+    rate_name,
     real,
     real_or_none,
     strategy_name,
@@ -34,16 +36,8 @@ from anabranch.estimators.parameters import (
     with_rule,
 )
 from anabranch.estimators.persistence import Kept
-from anabranch.estimators.sklearn_compat import course, rate_name
 from anabranch.estimators.workers import Workers, workers_of
-from anabranch.estimators.workload import (
-    BestWeights,
-    EarlyStopping,
-    EpochPrinter,
-    LossCurves,
-    NetworkPlan,
-    NetworkWorkload,
-)
+from anabranch.estimators.workload import EpochPrinter, LossCurves, NetworkPlan, NetworkWorkload
 from anabranch.models import DBN
 from anabranch.objectives import Outputs
 from anabranch.objectives.outputs import with_weights

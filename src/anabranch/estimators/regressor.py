@@ -10,8 +10,7 @@ from torch import Tensor, nn
 from anabranch.errors import UsageError
 from anabranch.estimators.inputs import Matrix
 from anabranch.estimators.mlp import Perceptron
-from anabranch.estimators.parameters import in_its_manner
-from anabranch.estimators.sklearn_compat import check_left_alone, rate_name
+from anabranch.estimators.parameters import check_left_alone, in_its_manner, rate_name
 from anabranch.estimators.workers import Workers, workers_of
 from anabranch.kernels import Array
 from anabranch.utils.torch_modes import with_default_modes

@@ -11,12 +11,12 @@ from typing import Any
 
 import numpy as np
 import torch
-from torch import Tensor, nn
+from torch import nn
 
 from anabranch.comm.base import Communicator
 from anabranch.comm.staging import reaching
 from anabranch.data.examples import Rows
-from anabranch.estimators.holdout import HeldOut
+from anabranch.estimators.holdout import EarlyStopping, HeldOut
 from anabranch.estimators.workers import Workers
 from anabranch.models import DBN
 from anabranch.objectives.numerics import Numerics
@@ -58,42 +58,6 @@ class EpochPrinter(Callback):
     def on_epoch(self, epoch: Epoch) -> None:
         print(self._describe(epoch, time.monotonic() - self._began), flush=True)
         self._began = time.monotonic()
-
-
-class BestWeights(Callback):
-    """A callback that keeps the weights of the first epoch with the highest validation score.
-
-    It ignores the epochs before `track` is called, which are those of pretraining.
-
-    Attributes:
-        score: The highest score.
-        scores: The score of each epoch.
-    """
-
-    def __init__(self) -> None:
-        self.score, self.scores = -inf, list[float]()
-        self._parameters: list[nn.Parameter] = []
-        self._weights: list[Tensor] = []
-
-    def track(self, network: nn.Module, score: float) -> None:
-        """Start to follow `network`, whose current weights have this score."""
-        self._parameters = list(network.parameters())
-        self._keep(score)
-
-    def on_epoch(self, epoch: Epoch) -> None:
-        if self._parameters:
-            self.scores.append(1 - epoch.error)
-            if self.scores[-1] > self.score:
-                self._keep(self.scores[-1])
-
-    @torch.no_grad()
-    def restore(self) -> None:
-        """Copy the best weights back into the network."""
-        for parameter, best in zip(self._parameters, self._weights, strict=True):
-            parameter.copy_(best)
-
-    def _keep(self, score: float) -> None:
-        self.score, self._weights = score, [parameter.detach().clone() for parameter in self._parameters]
 
 
 class EstimatorWorkload(ABC):
@@ -158,21 +122,6 @@ class NetworkPlan:
     training: Phase[Any] | None
     finetuning: Phase[Supervision] | None = None
     make_classifier: Callable[[DBN], nn.Module] | None = None
-
-
-@dataclass(frozen=True)
-class EarlyStopping:
-    """The validation examples of a fit, and the callback that keeps its best weights.
-
-    Attributes:
-        held_out: The examples that are not trained on.
-        best: The callback, which must be given to the `Trainer`.
-        warm: Whether the initial weights compete with those of the epochs.
-    """
-
-    held_out: HeldOut
-    best: BestWeights
-    warm: bool
 
 
 class NetworkWorkload(EstimatorWorkload):
