@@ -15,7 +15,7 @@ from anabranch.estimators.inputs import CHUNK, Labelled
 from anabranch.kernels import Array
 from anabranch.models.modes import evaluating
 from anabranch.objectives import Outputs
-from anabranch.training.callback import Callback, Epoch
+from anabranch.training.callbacks.base import Callback, Epoch
 
 
 def divided(labels: Tensor, fraction: float, random_state: Any) -> tuple[Array, Array]:
