@@ -15,11 +15,11 @@ from launching import run_mpi
 from test_restarts import DYING
 
 from anabranch.cli.main import main
-from anabranch.cli.train import restarting
 from anabranch.errors import RunLost
 from anabranch.strategies.catalogue import CATALOGUE, SELF_CONTAINED
 from anabranch.training import journal
 from anabranch.training.journal import RunJournal
+from anabranch.training.launch import run_with_restarts
 from anabranch.utils import watchdog
 
 pytestmark = pytest.mark.usefixtures("warm_python")
@@ -120,7 +120,7 @@ def test_a_death_that_comes_again_ends_the_restarts(capfd):
         raise RunLost("rank 1", "rank 1 is lost", None)
 
     with pytest.raises(RunLost):
-        restarting(start, ["train"], 100)
+        run_with_restarts(start, ["train"], 100)
     assert capfd.readouterr().err.count("of 100") == 2
 
 

@@ -5,8 +5,8 @@ from pathlib import Path
 import pytest
 from cli_helpers import assert_same_result, sentence, train, write_data
 
-from anabranch.cli.train import restarting
 from anabranch.errors import RunLost
+from anabranch.training.launch import run_with_restarts
 
 Captured = pytest.CaptureFixture[str]
 
@@ -67,7 +67,7 @@ def test_it_ends_when_it_has_been_restarted_often_enough(capfd: Captured) -> Non
         raise RunLost("rank 1", "rank 1 is lost", folder="a run" if len(heard) > 1 else None)
 
     with pytest.raises(RunLost, match="rank 1 is lost"):
-        restarting(start, ["train", "--workers", "2"], 2)
+        run_with_restarts(start, ["train", "--workers", "2"], 2)
     # The first died before there was a folder.
     assert heard == [["train", "--workers", "2"], ["train", "--workers", "2"], ["train", "--resume", "a run"]]
     assert capfd.readouterr().err.count("restart") == 2
@@ -84,7 +84,7 @@ def test_what_was_resumed_is_resumed_as_the_command_says(tmp_path: Path, capfd: 
         return 0
 
     words = ["train", "--resume", str(tmp_path), "--split", "2", "--world", "torch"]
-    assert restarting(start, words, 2, str(tmp_path)) == 0
+    assert run_with_restarts(start, words, 2, str(tmp_path)) == 0
     assert heard == [words] * 3
     assert capfd.readouterr().err.endswith("rank 1 is lost: restart 2 of 2, from the beginning\n")
 

@@ -4,9 +4,9 @@ from collections.abc import Sequence
 
 import tyro
 
-from anabranch.cli.split import SplitArguments
 from anabranch.experiments.comparison.options import CompareArguments
 from anabranch.experiments.comparison.terms import contenders
+from anabranch.experiments.split_study import SplitArguments
 from anabranch.training.config.arguments import Arguments, SimulateArguments, parse
 
 KINDS: dict[str, type[Arguments]] = {"train": Arguments, "simulate": SimulateArguments, "compare": CompareArguments}

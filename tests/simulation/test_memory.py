@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from anabranch.cli.sharing import machine_memory
 from anabranch.errors import UsageError
+from anabranch.simulation.auto_split import machine_memory
 from anabranch.simulation.replica import copies, parse_memory
 from anabranch.utils.formatting import memory_text
 

@@ -16,6 +16,7 @@ from anabranch.experiments.report.records import Run
 from anabranch.models import DBN
 from anabranch.objectives.evaluation.classification import judge
 from anabranch.training.gallery import SHOWN, as_bytes, layer_images, limits, write_gallery
+from anabranch.training.run_directory import RunDirectory
 
 
 @pytest.fixture(scope="module")
@@ -30,7 +31,7 @@ def dbn() -> DBN:
 
 def test_the_files_of_a_dbn_with_a_classifier(dataset: Dataset, dbn: DBN, tmp_path: Path) -> None:
     found = judge(dbn.classifier(10), dataset.test.chunks(100))
-    write_gallery(tmp_path, dataset, dbn, found, torch.float32, 0)
+    write_gallery(RunDirectory(tmp_path), dataset, dbn, found, torch.float32, 0)
     images = load_file(tmp_path / "pictures.safetensors")
     assert set(images) == {
         "mistakes", "originals", "reconstructions.1", "reconstructions.2", "samples.1", "samples.2"
@@ -48,7 +49,7 @@ def test_the_files_of_a_dbn_with_a_classifier(dataset: Dataset, dbn: DBN, tmp_pa
 def test_the_same_seed_gives_the_same_bytes(dataset: Dataset, dbn: DBN, tmp_path: Path) -> None:
     for name, seed in (("a", 0), ("b", 0), ("c", 1)):
         (tmp_path / name).mkdir()
-        write_gallery(tmp_path / name, dataset, dbn, None, torch.float32, seed)
+        write_gallery(RunDirectory(tmp_path / name), dataset, dbn, None, torch.float32, seed)
     a, b, c = ((tmp_path / name / "pictures.safetensors").read_bytes() for name in "abc")
     assert a == b != c
 
@@ -89,7 +90,7 @@ def test_pictures_in_colour(tmp_path: Path) -> None:
     np.savez(tmp_path / "a.npz", x=x, y=np.arange(10) % 2)
     dataset = load(str(tmp_path / "a.npz"))
     assert (dataset.image_shape, dataset.shape) == (None, (3, 4, 5))
-    write_gallery(tmp_path, dataset, DBN([60, 2]), None, torch.float32, 0)
+    write_gallery(RunDirectory(tmp_path), dataset, DBN([60, 2]), None, torch.float32, 0)
     originals = load_file(tmp_path / "pictures.safetensors")["originals"]
     assert originals.shape == (2, 4, 5, 3)
     assert originals[1, 3, 4].tolist() == [0, 200, 0]
@@ -98,7 +99,7 @@ def test_pictures_in_colour(tmp_path: Path) -> None:
 def test_pixels_with_a_scale_of_their_own_are_shown_as_they_were_stored(dataset: Dataset, tmp_path: Path) -> None:
     for scale in ("auto", "standard"):
         (tmp_path / scale).mkdir()
-        write_gallery(tmp_path / scale, load("digits", scale=scale), DBN([64, 2]), None, torch.float32, 0)
+        write_gallery(RunDirectory(tmp_path / scale), load("digits", scale=scale), DBN([64, 2]), None, torch.float32, 0)
     plain, standard = (
         load_file(tmp_path / scale / "pictures.safetensors")["originals"] for scale in ("auto", "standard")
     )
@@ -118,7 +119,7 @@ def test_the_first_layer_of_a_network_is_its_own_first(dataset: Dataset, tmp_pat
 
     network = Named()
     found = judge(network, dataset.test.chunks(100))
-    write_gallery(tmp_path, dataset, network, found, torch.float32, 0)
+    write_gallery(RunDirectory(tmp_path), dataset, network, found, torch.float32, 0)
     tensors = {f"network.{name}": tensor for name, tensor in network.state_dict().items()}
     (tmp_path / "model.safetensors").write_bytes(save(tensors))
     evaluation = json.loads((tmp_path / "evaluation.json").read_text())
@@ -129,6 +130,6 @@ def test_the_first_layer_of_a_network_is_its_own_first(dataset: Dataset, tmp_pat
 def test_examples_that_are_no_images_leave_their_counts_alone(dataset: Dataset, tmp_path: Path) -> None:
     shapeless = Dataset("table", dataset.train, dataset.test, dataset.classes)
     found = judge(nn.Linear(64, 10), shapeless.test.chunks(100))
-    write_gallery(tmp_path, shapeless, nn.Linear(64, 10), found, torch.float32, 0)
+    write_gallery(RunDirectory(tmp_path), shapeless, nn.Linear(64, 10), found, torch.float32, 0)
     assert [path.name for path in tmp_path.iterdir()] == ["evaluation.json"]
     assert json.loads((tmp_path / "evaluation.json").read_text())["image_shape"] is None

@@ -11,11 +11,11 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-from anabranch.cli.sharing import is_open, simulated
 from anabranch.errors import Interrupted, UsageError
 from anabranch.experiments.output import write_page
 from anabranch.experiments.report.wanted import wanted
 from anabranch.experiments.runner import Pace
+from anabranch.simulation.auto_split import is_open, simulated
 from anabranch.simulation.cluster import Cluster, load_cluster
 from anabranch.simulation.pictures import draw_sweep
 from anabranch.simulation.runner import Sweep

@@ -50,7 +50,7 @@ def conclude_run(
     if folder:
         sampled = run.config.training.pretraining == "contrastive"
         write_gallery(
-            folder.path,
+            folder,
             run.dataset,
             model,
             judgement or regression,

@@ -17,7 +17,6 @@ dimension of red, green and blue:
 import math
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
-from pathlib import Path
 from typing import Any
 
 import torch
@@ -31,6 +30,7 @@ from anabranch.models.modes import evaluating
 from anabranch.objectives.evaluation.classification import Judgement
 from anabranch.objectives.evaluation.regression import Regression
 from anabranch.seeding import generator
+from anabranch.training.run_directory import RunDirectory
 from anabranch.utils.files import write_bytes, write_json
 from anabranch.utils.tensorfile import tensor_bytes
 
@@ -153,7 +153,7 @@ _STREAM = int.from_bytes(b"gallery")
 
 
 def write_gallery(
-    folder: Path,
+    folder: RunDirectory,
     dataset: Dataset,
     model: nn.Module,
     judgement: Judgement | Regression | None,
@@ -183,7 +183,7 @@ def write_gallery(
     if dataset.classes:
         names, outputs = dataset.class_names, len(judgement.counts) if isinstance(judgement, Judgement) else 0
         content["class_names"] = [*names, *map(str, range(len(names), outputs))]  # some may not occur in the data
-    write_json(folder / "evaluation.json", content)
+    write_json(folder.evaluation, content)
     tensors = seen.tensors()
     if shape is not None:
         images = _examples(dataset.test, [one["row"] for one in content.get("mistakes", ())], dtype)
@@ -192,7 +192,7 @@ def write_gallery(
         stored = _as_stored(images, dataset)
         tensors |= as_bytes(stored or images, shape, (0.0, 1.0) if stored else limits(images["originals"]))
     if tensors:
-        write_bytes(folder / "pictures.safetensors", tensor_bytes(tensors))
+        write_bytes(folder.pictures, tensor_bytes(tensors))
 
 
 def locate(mistakes: list[dict[str, Any]], examples: Examples, preparation: Preparation | None) -> None:

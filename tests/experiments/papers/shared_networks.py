@@ -5,8 +5,8 @@ from math import prod
 import torch
 import tyro
 
-from anabranch.cli.split import SplitArguments
 from anabranch.experiments.cell import Cell, Outcome
+from anabranch.experiments.split_study import SplitArguments
 from anabranch.models.parallel.plan import plan
 from anabranch.objectives.numerics import Numerics
 from anabranch.simulation.cluster import load_cluster

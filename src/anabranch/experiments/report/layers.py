@@ -11,6 +11,7 @@ from PIL import Image
 
 from anabranch.experiments.report.page import SIGNS, Picture, Section, Table
 from anabranch.experiments.report.records import Json, Run, read_tensors
+from anabranch.training.run_directory import RunDirectory
 from anabranch.utils.charts import format_value
 from anabranch.utils.formatting import counted
 
@@ -25,7 +26,7 @@ STRIP, STRIP_WIDTH = 8, 480  # images in a row of a strip, and its CSS pixels
 
 def layers_section(run: Run) -> Section | None:
     """Receptive fields, reconstructions and samples, or filters and feature maps; None where there are no images."""
-    images = read_tensors(run.folder / "pictures.safetensors")
+    images = read_tensors(RunDirectory(run.folder).pictures)
     shape = image_shape(run)
     fields = field_pictures(weights(run), shape) if shape else []
     steps = (run.evaluation or {}).get("gibbs_steps", 0)
@@ -58,7 +59,7 @@ def image_shape(run: Run) -> tuple[int, int] | None:
 
 def weights(run: Run) -> list[Values]:
     """[units, inputs] of the layers of a DBN, lowest first; of another network, of its first layer alone."""
-    tensors = read_tensors(run.folder / "model.safetensors", (".weight",))
+    tensors = read_tensors(RunDirectory(run.folder).model, (".weight",))
     layers = {name: w for name, w in tensors.items() if w.ndim == 2}
     first = (run.evaluation or {}).get("first_layer")
     if first is not None:
@@ -151,7 +152,7 @@ TITLE = "Filters of layer 1"
 def filters_picture(run: Run) -> Picture | None:
     """Those of grey pictures in signed colours, of colour pictures as such; None where the first layer has none."""
     first = f"network.{(run.evaluation or {}).get('first_layer')}"
-    filters = read_tensors(run.folder / "model.safetensors", (first,)).get(first)
+    filters = read_tensors(RunDirectory(run.folder).model, (first,)).get(first)
     if filters is None or filters.ndim != 4 or filters.shape[1] not in (1, _COLOURS):
         return None
     chosen, (channels, height, width) = strongest(filters), filters.shape[1:]

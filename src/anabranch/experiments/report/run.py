@@ -9,6 +9,7 @@ from anabranch.experiments.report.learning import learning_section
 from anabranch.experiments.report.page import Badge, Chart, Figure, Page, Section, Table, Tags, Tile
 from anabranch.experiments.report.records import Json, Run, read_tensors
 from anabranch.experiments.report.sections import asynchrony_section, setup_section, time_section
+from anabranch.training.run_directory import RunDirectory
 from anabranch.utils.charts import Axis, Series, format_value
 from anabranch.utils.formatting import amount, counted, likelihood_lines, regression_text, seconds_text
 
@@ -117,7 +118,7 @@ def worst(folder: Path, mistakes: Sequence[Json], part: str) -> list[Tags | Tabl
     where = (f"row of the {part} set", *([PLACES[place]] if place else []))
     heads = (*where, "is", "taken for", "with probability", "probability of its own class")
     table = _with_cells(Table("The worst mistakes", heads, tuple(rows)), mistakes)
-    images = read_tensors(folder / "pictures.safetensors", ("mistakes",)).get("mistakes")
+    images = read_tensors(RunDirectory(folder).pictures, ("mistakes",)).get("mistakes")
     if images is None or not len(images):
         return [table] if place else []
     tags = [

@@ -14,7 +14,7 @@ from anabranch.experiments.report.records import Json, Run, held_out, read_run
 from anabranch.experiments.report.sections import pairs, setup_section, staleness_charts
 from anabranch.simulation import charts
 from anabranch.simulation.sweep import FINISHED, Row, base_workers, captions, place, relative
-from anabranch.training.run_directory import read_json, read_toml
+from anabranch.training.run_directory import RunDirectory, read_json, read_toml
 from anabranch.utils.charts import format_value
 from anabranch.utils.formatting import counted, digits, seconds_text
 
@@ -64,8 +64,8 @@ def read_sweep(folder: Path) -> Sweep:
 
 def runs_of(folder: Path) -> list[Run]:
     """The runs of a simulation, the least number of workers first."""
-    paths = sorted(folder.glob("workers-*/config.toml"), key=lambda path: int(path.parent.name.partition("-")[2]))
-    return [read_run(path.parent, counted(int(path.parent.name[8:]), "worker"), steps=False) for path in paths]
+    paths = {int(run.path.name.removeprefix("workers-")): run.path for run in RunDirectory.find_in_sweep(folder)}
+    return [read_run(paths[workers], counted(workers, "worker"), steps=False) for workers in sorted(paths)]
 
 
 def simulation_page(sweep: Sweep) -> Page:
