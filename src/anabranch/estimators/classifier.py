@@ -31,11 +31,7 @@ from anabranch.utils.torch_modes import with_default_modes
 
 
 def checked_targets(y: Any) -> Array:
-    """Classes [n], or several labels an example, [n, labels] of zeros and ones.
-
-    Raises:
-        ValueError: y is neither.
-    """
+    """Classes [n], or several labels an example, [n, labels] of zeros and ones."""
     y = y.toarray() if issparse(y) else y
     check_classification_targets(y)
     if type_of_target(y) == "multilabel-indicator":
@@ -53,11 +49,7 @@ def classes_in(y: Array) -> Array:
 
 
 def all_classes(y: Array, classes: Any) -> Array:
-    """Those that a first call of `partial_fit` names; several labels need no names.
-
-    Raises:
-        UsageError: there are none.
-    """
+    """Those that a first call of `partial_fit` names; several labels need no names."""
     if y.ndim > 1 and (classes is None or len(classes) == y.shape[1]):
         return classes_in(y)
     if classes is None:
@@ -68,11 +60,7 @@ def all_classes(y: Array, classes: Any) -> Array:
 
 
 def as_numbers(y: Array, classes: Array) -> Tensor:
-    """What the network is shown: numbers of classes [n] int64, or labels [n, labels] float32.
-
-    Raises:
-        UsageError: y has a label that is no class.
-    """
+    """What the network is shown: numbers of classes [n] int64, or labels [n, labels] float32."""
     if y.ndim > 1:
         return torch.from_numpy(y.astype(np.float32))
     unknown = np.setdiff1d(y, classes)
@@ -153,11 +141,7 @@ class NetworkClassifier(ClassifierMixin, NetworkEstimator):
         return AgainstGuessing(guessing, rate, pretrained=self._TASK == FINE_TUNING)
 
     def _know_classes(self, y: Array, classes: Array, begun: str) -> None:
-        """Take `classes` for those of the outputs; where `begun` says what has some already, they must be the same.
-
-        Raises:
-            UsageError: naming those from before.
-        """
+        """Take `classes` for those of the outputs; where `begun` says what has some already, they must be the same."""
         outputs: Outputs = "logistic" if y.ndim > 1 else "softmax"
         if not begun:
             self.classes_, self.n_outputs_, self.out_activation_ = classes, len(classes), outputs

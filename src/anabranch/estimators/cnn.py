@@ -155,11 +155,7 @@ class CNNClassifier(NetworkClassifier):
         return options
 
     def _model(self) -> str:
-        """As `--model` has it.
-
-        Raises:
-            UsageError: `layers` describes none, or they do not fit the pictures.
-        """
+        """As `--model` has it."""
         classes = len(self.classes_)
         network = Convolutional(self.image_shape_, _parsed(self.layers, classes)).fitting(classes)
         network.shapes()  # refuses what does not fit

@@ -22,9 +22,6 @@ def divided(labels: Tensor, fraction: float, random_state: Any) -> tuple[Array, 
     """Numbers of the examples to train on, and of the `fraction` that is held out; `labels` are as a network's.
 
     Every class has its share in both, if there are examples enough; several labels an example are left to chance.
-
-    Raises:
-        UsageError: there are too few examples for that.
     """
     examples = len(labels)
     count = ceil(fraction * examples)

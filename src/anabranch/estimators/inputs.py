@@ -122,11 +122,7 @@ ImageShape = tuple[int, int] | tuple[int, int, int] | None
 
 
 def as_rows(X: Matrix) -> tuple[Matrix, Shape | None]:
-    """X as rows of pixels, and the shape of its pictures, if it has one.
-
-    Raises:
-        UsageError: it has too many dimensions, or its channels are last.
-    """
+    """X as rows of pixels, and the shape of its pictures, if it has one."""
     x = X if hasattr(X, "shape") else np.asarray(X)
     if len(x.shape) < 3:
         return X, None
@@ -139,11 +135,7 @@ def as_rows(X: Matrix) -> tuple[Matrix, Shape | None]:
 
 
 def picture_shape(asked: Any, found: Shape | None, width: int) -> Shape:
-    """(channels, height, width) of pictures in rows of `width` pixels: as `asked` for, as `found` in X, or square.
-
-    Raises:
-        UsageError: these do not fit together, or the rows are no square.
-    """
+    """(channels, height, width) of pictures in rows of `width` pixels: as `asked` for, as `found` in X, or square."""
     if asked is not None:
         shape = _completed(asked, width)
         if found not in (None, shape):

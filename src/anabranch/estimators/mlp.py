@@ -61,11 +61,7 @@ class LayeredEstimator(NetworkEstimator):
             )
 
     def _sizes(self, x: Any) -> tuple[int, ...]:
-        """Of all layers but the last, the input first.
-
-        Raises:
-            UsageError: they are no sizes.
-        """
+        """Of all layers but the last, the input first."""
         hidden: Any = self.hidden_layer_sizes
         sizes = list(hidden) if np.iterable(hidden) else [hidden]
         if not all(isinstance(size, Integral) and int(size) > 0 for size in sizes):

@@ -121,11 +121,7 @@ class NetworkEstimator(Kept, BaseEstimator, ABC):
 
     @abstractmethod
     def _check_same(self, config: Config) -> None:
-        """Refuse to go on with another network than the parameters ask for.
-
-        Raises:
-            UsageError: naming both.
-        """
+        """Refuse to go on with another network than the parameters ask for."""
 
     @abstractmethod
     def _targets(self, y: Any, workers: Workers, *, warm: bool) -> Tensor:

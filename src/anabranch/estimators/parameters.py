@@ -62,11 +62,7 @@ def real_or_none(estimator: Any, name: str, below: float = inf) -> float | None:
 
 
 def choice(estimator: Any, name: str, kind: Any) -> Any:
-    """The parameter of this name, one of those in the literal type `kind`.
-
-    Raises:
-        UsageError: it is none of them.
-    """
+    """The parameter of this name, one of those in the literal type `kind`."""
     value, known = getattr(estimator, name), get_args(kind)
     if value not in known:
         raise unknown_name(name, str(value), known)
@@ -130,11 +126,7 @@ def with_rule(strategy: Strategy, change: Callable[[Rule], Rule]) -> Strategy:
 
 
 def chosen(strategy: Any, named: Strategy) -> Strategy:
-    """`strategy` with the update rule of `named`, the strategy that the catalogue gave for the other parameters.
-
-    Raises:
-        UsageError: it brings a rule of its own, or wants ranks that serve.
-    """
+    """`strategy` with the update rule of `named`, the strategy that the catalogue gave for the other parameters."""
     result: Any = named if isinstance(strategy, str) else strategy
     if (capabilities_of(result).parts or 1) > 1 and name_of(result) is not None:
         raise UsageError("a network in parts is for `anabranch train` and `anabranch.fit`: use another strategy.")
@@ -228,11 +220,7 @@ def rate_name(estimator: Any) -> str:
 
 
 def course(estimator: Any) -> Schedule:
-    """The schedule; the word "constant" as `learning_rate` is one, too.
-
-    Raises:
-        UsageError: there is no such schedule, or two are given.
-    """
+    """The schedule; the word "constant" as `learning_rate` is one, too."""
     schedule = cast(Schedule, choice(estimator, "schedule", Schedule))
     if not isinstance(estimator.learning_rate, str):
         return schedule
@@ -245,21 +233,13 @@ def course(estimator: Any) -> Schedule:
 
 
 def units(estimator: Any) -> Activation:
-    """Of the hidden layers; scikit-learn calls sigmoid ones logistic.
-
-    Raises:
-        UsageError: there are no such units.
-    """
+    """Of the hidden layers; scikit-learn calls sigmoid ones logistic."""
     found = "sigmoid" if estimator.activation == "logistic" else choice(estimator, "activation", Activation)
     return cast(Activation, found)
 
 
 def solver(estimator: Any) -> RuleName:
-    """The update rule.
-
-    Raises:
-        UsageError: there is none of this name; lbfgs is none.
-    """
+    """The update rule."""
     if estimator.solver == "lbfgs":
         raise UsageError(
             "solver 'lbfgs' needs all examples at each step, and here they come in minibatches: use solver='adam' with "
@@ -275,11 +255,7 @@ def momentum(estimator: Any) -> float | None:
 
 
 def check_left_alone(estimator: Any, remedies: dict[str, str]) -> None:
-    """Refuse parameters that are there for their defaults alone, which programs written for scikit-learn may name.
-
-    Raises:
-        UsageError: one has another value; `remedies` says what to use, by their names.
-    """
+    """Refuse parameters that are there for their defaults alone, which programs written for scikit-learn may name."""
     for name, remedy in remedies.items():
         if getattr(estimator, name) != _usual(estimator, name):
             raise UsageError(f"{name} {remedy}.")

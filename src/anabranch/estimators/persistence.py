@@ -213,11 +213,7 @@ class Kept:
 
 
 def _check(held: Any, cls: type, path: str | os.PathLike[str]) -> None:
-    """Refuse what is no estimator of `cls` that this version can read.
-
-    Raises:
-        ValueError: saying what it is.
-    """
+    """Refuse what is no estimator of `cls` that this version can read."""
     known = isinstance(held, dict) and {"format", "version", "estimator"} <= held.keys()
     if not known or not isinstance(held["estimator"], dict):
         raise ValueError(f"{path} holds no estimator: give a file that {cls.__name__}.save has written.")

@@ -88,11 +88,7 @@ class Workers:
         return self.everyones(seed_of(random_state))[0] if self.comm else random_state
 
     def on(self, x: Any, labels: Tensor | None, *, partitioned: bool) -> "Workers":
-        """These workers, about to train on x [n, features]. Collective.
-
-        Raises:
-            DataError: the processes have other data, and not the parts of one set.
-        """
+        """These workers, about to train on x [n, features]. Collective."""
         if self.comm is None:
             return self
         if len(set(self.everyones(f"{x.shape[1]} {x.dtype}"))) > 1:
@@ -111,11 +107,7 @@ class Workers:
         return self
 
     def check(self, strategy: Strategy) -> Strategy:
-        """`strategy`, if these workers can follow it.
-
-        Raises:
-            UsageError: they cannot.
-        """
+        """`strategy`, if these workers can follow it."""
         if self.sizes:
             check_partitioned(strategy)
         if (
@@ -144,9 +136,6 @@ def workers_of(estimator: Any) -> Iterator[Workers]:
     """Those that its parameters ask for. Collective where they are processes, all of which fail if one does.
 
     Without a `world` it joins nobody: ranks often fit an estimator each, or one fits it while the others wait.
-
-    Raises:
-        UsageError: the processes are not there, or have other parameters.
     """
     count, shuffle = whole(estimator, "workers", 1), bool(estimator.shuffle)
     world: World = estimator.world or ("auto" if estimator.partitioned else "simulated")
