@@ -57,7 +57,8 @@ def test_former_module_lists_the_names_of_its_successor(module):
 
 def test_star_import_and_attribute_access_work_on_former_modules():
     names = {}
-    exec("from anabranch.cluster import *", names)
+    exec("from anabranch.cluster import *; from anabranch.fields import *", names)
+    assert callable(names["option"])
     assert names["Cluster"] is anabranch.cluster.Cluster is anabranch.simulation.cluster.Cluster
     assert anabranch.strategies.own_pace.Hosting is anabranch.strategies.Hosting
 

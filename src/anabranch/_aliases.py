@@ -64,8 +64,12 @@ class _AliasImporter(MetaPathFinder, Loader):
         # Sharing the successor's module object would share its `__path__`, and import its submodules a second time.
         assert module.__spec__ is not None
         successor = importlib.import_module(module.__spec__.loader_state)
+        public = [name for name in dir(successor) if not name.startswith("_")]
         vars(module).update(
-            __doc__=successor.__doc__, __getattr__=lambda name: getattr(successor, name), __dir__=lambda: dir(successor)
+            __doc__=successor.__doc__,
+            __all__=getattr(successor, "__all__", public),
+            __getattr__=lambda name: getattr(successor, name),
+            __dir__=lambda: dir(successor),
         )
 
 

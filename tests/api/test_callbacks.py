@@ -12,6 +12,8 @@ from torch import nn
 import anabranch
 from anabranch import Callback
 from anabranch.errors import UsageError
+from anabranch.simulation.cluster import Failure, load_cluster
+from anabranch.strategies import Hosting
 
 OPTIONS = {"epochs": 2, "batch_size": 4, "threads": 1, "progress": False}
 X = np.random.default_rng(0).random((160, 6), dtype=np.float32)
@@ -139,3 +141,45 @@ def test_a_status_line_appears_at_most_once(progress, level, printed, logged, ca
     anabranch.fit("mlp:6-4-2", DATA, workers=3, **OPTIONS | {"progress": progress})
     assert capsys.readouterr().out.count("3 workers, simulated world") == printed
     assert caplog.text.count("3 workers, simulated world") == logged
+
+
+def test_nested_fit_without_progress_prints_nothing(capsys):
+    def inner(epoch):
+        anabranch.fit("mlp:6-4-2", DATA, workers=3, **OPTIONS)
+
+    anabranch.fit("mlp:6-4-2", DATA, workers=2, on_epoch=inner, **OPTIONS | {"progress": True})
+    printed = capsys.readouterr().out
+    assert "2 workers" in printed
+    assert "3 workers" not in printed
+
+
+def test_disabled_logging_does_not_hide_the_status_lines_of_progress(capsys):
+    logging.disable(logging.CRITICAL)
+    try:
+        anabranch.fit("mlp:6-4-2", DATA, workers=3, **OPTIONS | {"progress": True})
+    finally:
+        logging.disable(logging.NOTSET)
+    assert "3 workers, simulated world" in capsys.readouterr().out
+
+
+def test_metrics_of_a_callback_become_plain_numbers(tmp_path):
+    class Measure(Callback):
+        def evaluate(self, epoch):
+            return replace(epoch, metrics={"a": torch.tensor(1.0), "b": np.float32(2), "c": float("nan")})
+
+    result = anabranch.fit("mlp:6-4-2", DATA, callbacks=[Measure()], out=tmp_path, **OPTIONS)
+    assert json.dumps(result.epochs[-1].metrics) == '{"a": 1.0, "b": 2.0, "c": null}'
+
+
+def test_on_train_end_is_called_once_when_another_rank_takes_over():
+    options = OPTIONS | {
+        "epochs": 4,
+        "workers": 2,
+        "strategy": anabranch.Downpour(hosting=Hosting("ranks", 2, copies=2)),
+    }
+    cluster, log = load_cluster("ethernet-25g"), Log()
+    halfway = anabranch.fit("mlp:6-4-2", DATA, cluster=cluster, **options).virtual_seconds / 2
+    failing = replace(cluster, failures=(Failure("die", rank=0, at=halfway),))
+    anabranch.fit("mlp:6-4-2", DATA, cluster=failing, callbacks=[log], **options)
+    assert log.events.count("begin") == 2
+    assert log.events.index("close") == len(log.events) - 1

@@ -6,6 +6,7 @@ from anabranch.objectives import Precision
 from anabranch.training import device
 from anabranch.training.config.schema import TrainingOptions
 from anabranch.training.device import Rates, decided, measured_rates
+from anabranch.utils.status import printing_status
 
 
 @pytest.mark.parametrize(
@@ -24,7 +25,8 @@ def test_bfloat16_must_be_worth_it(rates: Rates, choice: Precision) -> None:
 def test_the_decision_is_said_with_its_reason(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(device, "measured_rates", lambda: Rates(95.4, 202.8))
     said: list[str] = []
-    assert decided("auto", said.append) == "bf16-mixed"
+    with printing_status(said.append):
+        assert decided("auto") == "bf16-mixed"
     assert said == ["dtype auto: bf16-mixed (matrix products: bfloat16 203, float32 95 GFLOP/s)"]
     assert len(said[0]) <= 80
 
@@ -33,7 +35,8 @@ def test_the_decision_is_said_with_its_reason(monkeypatch: pytest.MonkeyPatch) -
 def test_what_was_asked_for_is_not_measured(asked: Precision, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(device, "measured_rates", lambda: 1 / 0)
     said: list[str] = []
-    assert decided(asked, said.append) == asked
+    with printing_status(said.append):
+        assert decided(asked) == asked
     assert said == []
 
 

@@ -30,7 +30,7 @@ def test_processes_of_a_machine_take_its_gpus_in_turn(device: Device, monkeypatc
     monkeypatch.setattr(torch.cuda, "set_device", taken.append)
     for rank in range(6):
         monkeypatch.setattr("anabranch.training.device.local_rank", lambda rank=rank: rank)
-        assert with_device(config(device), lambda _: None).training.device == "cuda"
+        assert with_device(config(device)).training.device == "cuda"
     assert taken == [0, 1, 2, 3, 0, 1]
 
 
@@ -39,7 +39,7 @@ def test_without_a_gpu_the_build_of_torch_is_told_apart(monkeypatch: pytest.Monk
     for cuda, why in ((None, r"this torch is a build for CPUs \("), ("13.0", "torch sees no GPU here: use")):
         monkeypatch.setattr(torch.version, "cuda", cuda)
         with pytest.raises(UsageError, match=f"--device cuda needs a GPU, but {why}"):
-            with_device(config("cuda"), lambda _: None)
+            with_device(config("cuda"))
 
 
 @pytest.mark.parametrize(
@@ -87,7 +87,7 @@ def module_on(device: str) -> Any:
 def test_chosen_gpu_is_kept_and_restored(cuda: SimpleNamespace, current: int, module: str, expected: int) -> None:
     cuda.current = current
     with gpus.using(1, module_on(module)):
-        with_device(with_world(config("cuda")), lambda _: None)
+        with_device(with_world(config("cuda")))
         assert cuda.current == expected
     assert cuda.current == current
 

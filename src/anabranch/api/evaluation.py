@@ -1,6 +1,6 @@
 """Applies the models of a finished run to selected examples: batches, predictions and the log-likelihood."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -23,6 +23,7 @@ from anabranch.training.model_checks import output_of, shape_taken, trial_rows
 from anabranch.types import Batch
 from anabranch.utils.cores import cores, useful_threads
 from anabranch.utils.files import make_folder, write_text
+from anabranch.utils.status import logger
 
 
 def fit_to_network(trained: Trained, selection: Selection) -> Selection:
@@ -34,11 +35,11 @@ def fit_to_network(trained: Trained, selection: Selection) -> Selection:
     return replace(selection, examples=replace(selection.examples, shape=shape))
 
 
-def iterate_batches(trained: Trained, selection: Selection, say: Callable[[str], None]) -> Iterator[Batch]:
+def iterate_batches(trained: Trained, selection: Selection) -> Iterator[Batch]:
     """Iterate over the examples in the run's dtype, and report progress through `say`."""
     examples = selection.examples
     batches = evaluation_batches(examples, weight_dtype(trained.config.training.precision))
-    return with_progress(batches, count_batches(examples), f"chunks of {examples.max_batch or CHUNK:,} examples", say)
+    return with_progress(batches, count_batches(examples), f"chunks of {examples.max_batch or CHUNK:,} examples")
 
 
 def estimate_likelihood(
@@ -61,7 +62,7 @@ def estimate_likelihood(
     return likelihood(dbn, parts, runs=runs, steps=steps)
 
 
-def write_predictions(trained: Trained, selection: Selection, path: Path, say: Callable[[str], None]) -> None:
+def write_predictions(trained: Trained, selection: Selection, path: Path) -> None:
     """Write the predicted class of each example to a CSV file."""
     if trained.network is None:
         raise UsageError(f"{trained.folder.path} has no classifier, only RBMs: leave --predictions out.")
@@ -69,11 +70,11 @@ def write_predictions(trained: Trained, selection: Selection, path: Path, say: C
         raise UsageError("--predictions is for classes: a regression's are written by  anabranch predict RUN DATA")
     outputs = count_outputs(trained.network, selection, trained.config)
     names = class_names(trained.folder.read_data_note(), selection.class_names, outputs)
-    batches = iterate_batches(trained, selection, say)
+    batches = iterate_batches(trained, selection)
     text = predictions(trained.network, batches, names, trained.config.model.outputs, selection.examples.origin)
     make_folder(path.parent)
     write_text(path, text)
-    say(f"what each is taken for is in {path}")
+    logger.info(f"what each is taken for is in {path}")
 
 
 def count_outputs(network: nn.Module, selection: Selection, config: Config) -> int:

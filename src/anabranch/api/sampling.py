@@ -213,7 +213,7 @@ def _draw_examples(examples: Examples, label: int, rng: torch.Generator, dbn: DB
 
 def show_progress(unit: str) -> Course:
     """Return a wrapper for a range of steps that logs its progress."""
-    return lambda steps: with_progress(steps, len(steps), unit, logger.info)
+    return lambda steps: with_progress(steps, len(steps), unit)
 
 
 def write_samples(

@@ -80,7 +80,7 @@ def fitted(
             leads = comm is None or comm.rank == 0
             display = make_display() if progress and leads else Display()
             # Without progress, the leader's status lines go to the program's log handlers.
-            with nullcontext() if leads and not progress else printing_status(display.say):
+            with printing_status(None if leads and not progress else display.say):
                 return _fitted_on(comm, config, given, cluster, callbacks, display, resume=resume)
 
 
@@ -109,7 +109,7 @@ def _fitted_on(
 ) -> Fit:
     if not resume and config.run.out is not None and not (comm and comm.rank):
         RunDirectory(Path(config.run.out)).check_free()
-    config, cores = with_device(config, logger.info), own_cores(comm)
+    config, cores = with_device(config), own_cores(comm)
     if (module := given.module) is not None:
         _check_no_inference_tensors(module)
         if comm:

@@ -19,7 +19,6 @@ from anabranch.simulation.calibration.measurements import (
     COARSE,
     THOROUGH,
     Measurements,
-    Say,
     Thoroughness,
 )
 from anabranch.simulation.calibration.procedure import measure_communication, measure_computation, write_cluster_file
@@ -115,41 +114,39 @@ def _counts(options: CalibrateArguments) -> list[int]:
 
 def _alone(options: CalibrateArguments, how: Thoroughness, counts: Sequence[int]) -> int:
     """Compute here, and have mpirun start the ranks that talk."""
-    say = print_line
     if (load := os.getloadavg()[0]) > IDLE:
-        say(f"the load of this machine is {load:.1f}: what else runs now makes the figures worse")
+        print_line(f"the load of this machine is {load:.1f}: what else runs now makes the figures worse")
     if options.ranks is not None:
         find_mpirun()  # refuses now, not when computing was measured
     elif not _has_mpi():
         counts = []
     watch = LoadWatch()
-    computed = SimulatedWorld(1).run(lambda comm: measure_computation(how, comm, say))[0]
+    computed = SimulatedWorld(1).run(lambda comm: measure_computation(how, comm))[0]
     measurements = []
     with tempfile.TemporaryDirectory(prefix="anabranch-") as folder:
         for ranks in counts:
             path = Path(folder) / f"{ranks}.json"
-            say(f"starting {ranks} ranks …")
+            print_line(f"starting {ranks} ranks …")
             quick = ["--quick"] * options.quick
             code = run_mpirun(ranks, ["calibrate", "--findings", str(path), *quick], at_once=NOTHING_KEPT)
             if code:
                 return code
             measurements.append(Measurements.read(path))
-    _conclude(options, computed, measurements, say, watch.share())
+    _conclude(options, computed, measurements, watch.share())
     return 0
 
 
 def _as_rank(options: CalibrateArguments, how: Thoroughness, comm: Communicator) -> int:
     """Measure as one of the ranks that mpirun or srun has started."""
-    say: Say = print_line if comm.rank == 0 else _silent
     computed, watch, others = None, LoadWatch(), 0.0
     if options.findings is None:
-        computed = while_others_rest(comm, [0], lambda: measure_computation(how, comm, say))
+        computed = while_others_rest(comm, [0], lambda: measure_computation(how, comm))
         others = watch.share()  # before the other ranks compute, which are no children of this one
-    measurements = measure_communication(how, comm, say)
+    measurements = measure_communication(how, comm)
     if measurements and options.findings is not None:
         measurements.write(Path(options.findings))
     if measurements and computed:
-        _conclude(options, computed, [measurements], say, others)
+        _conclude(options, computed, [measurements], others)
     return 0
 
 
@@ -162,11 +159,7 @@ def _has_mpi() -> bool:
 
 
 def _conclude(
-    options: CalibrateArguments, computed: Computing, measurements: Sequence[Measurements], say: Say, others: float
+    options: CalibrateArguments, computed: Computing, measurements: Sequence[Measurements], others: float
 ) -> None:
     for line in write_cluster_file(Path(options.out), options.name, computed, measurements, others):
-        say(line)
-
-
-def _silent(_line: str) -> None:
-    """Only the first rank speaks."""
+        print_line(line)

@@ -14,7 +14,7 @@ from anabranch.experiments.comparison.tables import all_sheets
 from anabranch.experiments.comparison.writing import notes
 from anabranch.experiments.output import write_page
 from anabranch.training.config.arguments import parse
-from anabranch.utils.output import say
+from anabranch.utils.output import print_line, say
 
 DESCRIPTION = f"""\
 Which strategy is best for this network, these data and this cluster? Each trains the same network from the same weights
@@ -36,13 +36,12 @@ A dbn that learns no labels is tuned and ranked by its log-likelihood.
 def main(arguments: Sequence[str]) -> int:
     """Run the command and return its exit code."""
     options, console = parse(arguments, "anabranch compare", DESCRIPTION, CompareArguments, default_config()), Console()
-    tell = partial(say, console)
     if options.timing_only:
-        for line in str(time_comparison(options, tell)).splitlines():
-            tell(line)
+        for line in str(time_comparison(options)).splitlines():
+            print_line(line)
     else:
         folder = Path(options.run.out or "comparison")
-        _show(run_comparison(options, folder, console, tell), folder, console)
+        _show(run_comparison(options, folder, console), folder, console)
     return 0
 
 

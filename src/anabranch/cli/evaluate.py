@@ -1,6 +1,6 @@
 """`anabranch evaluate`: the error of a trained model, class by class; or how well the RBMs of a stack fit the data."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from textwrap import wrap
@@ -196,15 +196,14 @@ def main(arguments: Sequence[str]) -> int:
     selection = _selected(options, trained)
     if trained.pictures is not None:
         check_taken(selection.shape, trained.pictures, selection.name)
-    say = print_line
-    say(f"{trained.config.model.model} of {options.run}")
-    say(f"{selection.name}: {counted(len(selection.examples), 'example')}")
+    print_line(f"{trained.config.model.model} of {options.run}")
+    print_line(f"{selection.name}: {counted(len(selection.examples), 'example')}")
     selection = fit_to_network(trained, selection)
     if options.predictions is not None:
-        write_predictions(trained, selection, Path(options.predictions), say)
+        write_predictions(trained, selection, Path(options.predictions))
         if not selection.classes:
             return 0
-    lines, figures = _measured(trained, selection, options, say)
+    lines, figures = _measured(trained, selection, options)
     generative = trained.config.training.pretraining == "contrastive"
     if options.likelihood == "yes" or (options.likelihood == "auto" and trained.network is None and generative):
         name = options.part or ("their" if options.data else trained.config.measured_on)
@@ -222,9 +221,9 @@ def main(arguments: Sequence[str]) -> int:
         path = Path(options.json)
         make_folder(path.parent)
         write_json(path, {"run": options.run, "model": trained.config.model.model, "data": selection.name} | figures)
-        say(f"written to {path}")
+        print_line(f"written to {path}")
     for line in lines:
-        say(line)
+        print_line(line)
     return 0
 
 
@@ -239,11 +238,9 @@ def _check_written(options: Arguments, trained: Trained) -> None:
         raise UsageError(f"--json and --predictions both name {options.json}: give each a file of its own.")
 
 
-def _measured(
-    trained: Trained, selection: Selection, options: Arguments, say: Callable[[str], None]
-) -> tuple[list[str], dict[str, Any]]:
+def _measured(trained: Trained, selection: Selection, options: Arguments) -> tuple[list[str], dict[str, Any]]:
     """Of the classifier, if there is one and there are labels, else of the RBMs: lines for people, and data."""
-    config, batches = trained.config, iterate_batches(trained, selection, say)
+    config, batches = trained.config, iterate_batches(trained, selection)
     noted = trained.folder.read_data_note()
     known = noted.preparation if noted else None
 

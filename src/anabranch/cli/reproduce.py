@@ -94,7 +94,7 @@ def main(arguments: Sequence[str]) -> int:
     make_folder(folder)
     scope = Scope(options.quick, options.repeats, measured=not unmeasured)
     _announce(paper, scope, unmeasured, console)
-    scope = with_dtype(scope, options.dtype or scope.dtype, paper, folder / "cells", lambda text: say(console, text))
+    scope = with_dtype(scope, options.dtype or scope.dtype, paper, folder / "cells")
     reproduction = Reproduction(paper, scope, folder, unmeasured)
     try:
         outcomes = reproduction.run(options.jobs or cores(), console)

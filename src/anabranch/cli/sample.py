@@ -27,7 +27,7 @@ from anabranch.models import DBN
 from anabranch.seeding import generator
 from anabranch.training.pretrain import layer_name
 from anabranch.utils.formatting import counted
-from anabranch.utils.status import logger
+from anabranch.utils.output import print_line
 
 DESCRIPTION = """\
 Let a trained deep belief network dream up pictures: block Gibbs sampling in its top RBM, from random states, then one
@@ -93,7 +93,7 @@ def main(arguments: Sequence[str]) -> int:
         clamping = learn_clamping(dbn, layer, data, classes, each, steps=LEARNING_STEPS, seed=options.seed)
     count = len(clamping.labels) if clamping else options.count or COUNT
     name = layer_name(layer - 1, dbn.layers[layer - 1])
-    logger.info(f"{counted(count, 'chain')} of {counted(options.steps, 'Gibbs step')} in {name}")
+    print_line(f"{counted(count, 'chain')} of {counted(options.steps, 'Gibbs step')} in {name}")
     pictures = sample(
         dbn,
         layer,
@@ -151,7 +151,7 @@ def _data(options: Arguments, trained: Trained) -> Selection | None:
     except AnabranchError as error:
         if options.label is not None or options.data is not None:
             raise
-        logger.info(f"the run's data cannot be read, which would tell the shape of a picture: {error}")
+        print_line(f"the run's data cannot be read, which would tell the shape of a picture: {error}")
         return None
 
 
@@ -159,7 +159,5 @@ def _conclude(out: Path, trained: Trained, pictures: Tensor, clamping: Clamping 
     if clamping is not None and trained.network is not None:
         with torch.no_grad():
             right = int((trained.network(pictures).argmax(dim=1) == clamping.labels).sum())
-        logger.info(f"the run's classifier takes {right} of {len(pictures)} for what they are meant to be")
-    logger.info(
-        f"{counted(len(pictures), 'picture')} in {out}, their numbers in {out.with_suffix('.safetensors').name}"
-    )
+        print_line(f"the run's classifier takes {right} of {len(pictures)} for what they are meant to be")
+    print_line(f"{counted(len(pictures), 'picture')} in {out}, their numbers in {out.with_suffix('.safetensors').name}")

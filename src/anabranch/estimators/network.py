@@ -64,6 +64,7 @@ from anabranch.training.device import with_device
 from anabranch.training.plans import Phase
 from anabranch.training.supervise import Supervision
 from anabranch.training.trainer import Trainer
+from anabranch.utils.status import printing_status
 from anabranch.utils.torch_modes import with_default_modes
 
 Auto = Literal["auto"]
@@ -201,7 +202,8 @@ class NetworkEstimator(Kept, BaseEstimator, ABC):
         config = settled(options, examples, offset=fmean(workers.everyones(offset)) if workers.sizes else offset)
         tell_idle(examples, config.parallel.workers, find(config.parallel.strategy))
         config = config.changed(device=choice(self, "device", Device), products=str(self.products))
-        return with_device(config, print if self.verbose else lambda _: None)
+        with printing_status(print if self.verbose else None):
+            return with_device(config)
 
     def _weighted(
         self, phase: Phase[Supervision], x: Any, labels: Tensor, weights: Tensor | None, workers: Workers

@@ -47,6 +47,7 @@ from anabranch.training.config.schema import BiasStart, Config, Device, Training
 from anabranch.training.device import using_device, with_device
 from anabranch.utils.cores import using_threads
 from anabranch.utils.launch_info import IN_ONE_PROCESS
+from anabranch.utils.status import printing_status
 from anabranch.utils.torch_modes import with_default_modes
 
 Algorithm = Literal["pcd", "cd"]
@@ -294,7 +295,8 @@ class BernoulliRBM(ClassNamePrefixFeaturesOutMixin, TransformerMixin, Kept, Base
             raise UsageError(f"{name} goes down a loss, and contrastive divergence has none: use another strategy.")
         arithmetic = TrainingOptions(dtype=precision(self.dtype, dtype), device=choice(self, "device", Device))
         config = Config(training=arithmetic).changed(products=str(self.products))
-        config = with_device(config, print if self.verbose else lambda _: None)
+        with printing_status(print if self.verbose else None):
+            config = with_device(config)
         centred, temperatures = bool(self.centred), whole(self, "temperatures", 1)
         if (temperatures > 1 and self.algorithm == "cd") or (
             (centred or temperatures > 1) and self.dtype == "bf16-mixed"

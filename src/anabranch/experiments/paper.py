@@ -3,7 +3,7 @@
 import subprocess
 import sys
 import tempfile
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Literal, Protocol
@@ -18,6 +18,7 @@ from anabranch.training.config.schema import Arithmetic
 from anabranch.training.device import decided
 from anabranch.utils.cores import cores
 from anabranch.utils.launch import find_mpirun, mpirun_command
+from anabranch.utils.status import logger
 
 AS_EVER = ("--steps", "plain")
 """What papers' runs leave open was chosen with their figures."""
@@ -107,7 +108,7 @@ def why_unmeasured(world: World) -> str:
     return ""
 
 
-def with_dtype(scope: Scope, asked: Arithmetic, paper: Paper, folder: Path, say: Callable[[str], None]) -> Scope:
+def with_dtype(scope: Scope, asked: Arithmetic, paper: Paper, folder: Path) -> Scope:
     """`scope` with `asked`; or, where that is auto, with what the cells in `folder` have, else what suits this machine.
 
     Raises:
@@ -116,10 +117,10 @@ def with_dtype(scope: Scope, asked: Arithmetic, paper: Paper, folder: Path, say:
     if asked != "auto":
         return replace(scope, dtype=asked)
     if kept := _dtype_in(folder, paper, scope):
-        say(f"dtype auto: {kept}, as in the runs that are there")
+        logger.info(f"dtype auto: {kept}, as in the runs that are there")
         return replace(scope, dtype=kept)
     torch.set_num_threads(1)  # as every cell has
-    return replace(scope, dtype=decided(asked, say))
+    return replace(scope, dtype=decided(asked))
 
 
 def _dtype_in(folder: Path, paper: Paper, scope: Scope) -> Precision | None:

@@ -71,7 +71,7 @@ def learn(run: ResolvedRun, stage: Stage, folder: Path, *, traced: bool, target:
 
     Raises:
         Interrupted: a signal came; a checkpoint was written.
-        AnabranchError: as `Trainer.run`; but not when a rank is lost, which is a result.
+        AnabranchError: as `Trainer.train`; but not when a rank is lost, which is a result.
     """
     display, result, resume = make_display(), folder / "simulation.json", RunDirectory(folder).config.exists()
     run = run.written_to(folder)
@@ -115,9 +115,6 @@ def _saved(path: Path) -> Row:
             f"{path} cannot be read: delete its folder to run that number of workers anew."
         ) from error
     return row
-
-
-# Runs or resumes a sweep: the same training on several numbers of simulated workers, one after another.
 
 
 @dataclass(frozen=True)

@@ -16,8 +16,8 @@ and a proximal step for copies, as in pdADMM (Wang et al. 2020); and that lower 
 
 Deviations: β has a cap, and grows by less than 10, which would freeze all after a few rounds. The penalty is β/2. A
 copy begins each round as what the part below gives. All parts work at once, each with another group of examples
-(`ties.py`), where pdADMM has them all work on the same ones, with old copies. With several workers, the weights of a
-part follow the mean gradient of all that have it.
+(`admm_parts.py`), where pdADMM has them all work on the same ones, with old copies. With several workers, the weights
+of a part follow the mean gradient of all that have it.
 """
 
 from collections.abc import Iterator

@@ -1,7 +1,7 @@
 """Decoupled DiLoCo: a syncer merges each fragment from the learners that are there, and waits for no others.
 
 Douillard et al. 2026, "Decoupled DiLoCo for resilient distributed pre-training". Algorithm 1, the learner, is in
-`own_pace/syncer.py`. Algorithm 2, the syncer, when it is fragment p's turn:
+`parameter_server/syncer.py`. Algorithm 2, the syncer, when it is fragment p's turn:
 
     9       wait for K learners, and then for a grace window
     12      pull the fragment from the others

@@ -5,11 +5,11 @@ Dean, Corrado, Monga et al. 2012, "Large scale distributed deep networks", Algor
     while step < maxsteps do
       for all modelreplicas do asynchronously                                      `batch/worker.py`
         while not done
-          portion ← GETPORTION                        portions are handed out as workers become free: `portions.py`
-          if first portion then FETCHPARAMETERS
-          accruedgradients ← accruedgradients + COMPUTEGRADIENT(portion)
+          portion ← GETPORTION                        portions are handed out as workers become free:
+          `batch/coordinator.py` if first portion then FETCHPARAMETERS accruedgradients ← accruedgradients +
+          COMPUTEGRADIENT(portion)
       wait until all of the batch is computed; backup copies near its end          `batch/coordinator.py`
-      COMPUTELBFGSDIRECTION(gradients, history)       `optim/batch`, on the shards of `batch/vectors.py`
+      COMPUTELBFGSDIRECTION(gradients, history)       `optim/batch`, on the shards of `batch/shards.py`
       LINESEARCH(parameters, direction)               each cost is another pass through the same queue
       UPDATEPARAMETERS
 

@@ -1,4 +1,4 @@
-"""The contract that a strategy must keep: `in_step.py` or `own_pace.py`, whichever is its kind."""
+"""The contract that a strategy must keep: `synchronous.py` or `asynchronous.py`, whichever is its kind."""
 
 from anabranch.comm.base import Communicator
 from anabranch.strategies import Strategy

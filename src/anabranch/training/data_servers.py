@@ -1,7 +1,7 @@
 """Data servers: ranks that read, augment and send minibatches ahead, so that workers need not wait for their pictures.
 
 Chilimbi, Suzue, Apacible & Kalyanaraman 2014 ("Project Adam"). They are the last ranks, and know nothing of the
-training: each makes what it is asked for (`prefetching.py`), by the function and the seeds by which workers make their
+training: each makes what it is asked for, by the function and the seeds by which workers make their
 own.
 """
 

@@ -1,6 +1,5 @@
 """What auto stands for in `--device`, `--dtype` and `--products` on this machine, and the GPU of this process."""
 
-from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, replace
 
@@ -20,6 +19,7 @@ from anabranch.training.run_directory import RunDirectory
 from anabranch.utils import gpus
 from anabranch.utils.launch_info import local_rank
 from anabranch.utils.notices import notice
+from anabranch.utils.status import logger
 
 FASTER = 1.3  # times as fast as float32 is fast
 WORTH_A_TRIAL = 10**9  # weights times examples: an epoch of a tenth of a second
@@ -36,16 +36,15 @@ def using_device(device: str, module: nn.Module | None = None) -> AbstractContex
     return gpus.using(local_rank(), module) if device in ("auto", "cuda") and gpus.count() else nullcontext()
 
 
-def with_device(config: Config, say: Callable[[str], None]) -> Config:
+def with_device(config: Config) -> Config:
     """`config` with its device decided. On a GPU, "cuda" means this process's own from now on.
 
     Args:
         config: all options.
-        say: told where there was a choice, and the CPU was left.
     """
     training = config.training
     if training.device == "auto" and not gpus.count():
-        say("device auto: the CPU, for torch sees no GPU")
+        logger.info("device auto: the CPU, for torch sees no GPU")
         training = replace(training, device="cpu")
     if training.device in ("auto", "cuda"):
         gpus.take(local_rank())
@@ -81,21 +80,21 @@ class Rates:
         return f"dtype auto: {self.choice} ({rates})"
 
 
-def decided(asked: Arithmetic, say: Callable[[str], None]) -> Precision:
+def decided(asked: Arithmetic) -> Precision:
     """`asked`; or, where that is auto, what suits this machine's processor, which is said in one line."""
     if asked != "auto":
         return asked
     rates = measured_rates()
-    say(rates.sentence)
+    logger.info(rates.sentence)
     return rates.choice
 
 
-def decided_on_gpu(asked: Arithmetic, say: Callable[[str], None]) -> Precision:
+def decided_on_gpu(asked: Arithmetic) -> Precision:
     """As `decided`, for a GPU, which is not timed: one that has bfloat16 products is fast with them."""
     if asked != "auto":
         return asked
     choice: Precision = "bf16-mixed" if torch.cuda.is_bf16_supported(including_emulation=False) else "float32"
-    say(f"dtype auto: {choice}")
+    logger.info(f"dtype auto: {choice}")
     return choice
 
 

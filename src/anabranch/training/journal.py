@@ -1,5 +1,6 @@
 """The link between a rank's tasks and the run's callbacks and checkpoints."""
 
+import math
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
@@ -14,7 +15,7 @@ from anabranch.comm.abilities import Spent, offstage, time_spent, virtual_time
 from anabranch.comm.base import Communicator, Json
 from anabranch.errors import UsageError
 from anabranch.strategies import EpochReport, Silent, TaskState, Throughput
-from anabranch.training.callbacks.base import Callback, Epoch, TaskInfo
+from anabranch.training.callbacks.base import Callback, Epoch, TaskInfo, end_callbacks
 from anabranch.training.callbacks.recorder import Extent, Recorder
 from anabranch.training.callbacks.trackers import TimeLimit
 from anabranch.training.checkpoint import TIME_LIMIT, CheckpointManager, MemoryCheckpoints, Progress
@@ -23,19 +24,16 @@ from anabranch.utils.notices import notice
 from anabranch.utils.signals import StopFlag
 from anabranch.utils.status import logger
 
-# When ranks in step ask each other, within an epoch, whether to stop or to save.
-#
-# They must do so after the same step, and rarely, for each poll makes all wait for the slowest. So a poll also settles
-# how many steps come before the next.
-
-
 PERIOD = 0.5  # seconds between two polls
 SHORT = 1.0  # seconds: an epoch that takes no longer is always finished
 _GROWTH = 8  # of the steps between two polls, at most: a few fast steps tell little
 
 
 class Polls:
-    """Those of one task.
+    """The schedule by which the synchronous ranks of a task agree, within an epoch, whether to stop or to save.
+
+    All ranks must poll after the same step, and rarely, because a poll makes them wait for the slowest. So each poll
+    also sets the number of steps before the next.
 
     Attributes:
         interval: steps between two; the same on all ranks.
@@ -110,6 +108,7 @@ class RunJournal(Silent):
         recorded = Extent(progress.recorded_bytes, progress.recorded_sha256) if progress else None
         self._recorder = Recorder(folder.steps, recorded) if self._leads and folder else None
         self._leader_recorder: list[Any] | None = None  # the last state that the leader has sent
+        self._own_callbacks: list[Callback] = []
         self._callbacks = self._create_callbacks() if self._leads else []
         self._evaluators = [one for one in callbacks if type(one).evaluate is not Callback.evaluate]
         self._paused_fraction = 1.0
@@ -122,7 +121,9 @@ class RunJournal(Silent):
         self._began = time.monotonic()
 
     def _create_callbacks(self) -> list[Callback]:
-        return [*([self._recorder] if self._recorder else []), *self._shared_callbacks, *self._make_leader_callbacks()]
+        recorder, leader_only = [self._recorder] if self._recorder else [], self._make_leader_callbacks()
+        self._own_callbacks = [*recorder, *leader_only]
+        return [*recorder, *self._shared_callbacks, *leader_only]
 
     @property
     def model(self) -> dict[str, Tensor]:
@@ -224,6 +225,7 @@ class RunJournal(Silent):
             self._began += self._paused_fraction * (time.monotonic() - began)
             if not isinstance(epoch, Epoch):
                 raise UsageError(f"{type(evaluator).__name__}.evaluate returned {epoch!r}. Return the Epoch.")
+        epoch = replace(epoch, metrics={name: _finite_or_none(value) for name, value in epoch.metrics.items()})
         stoppers = []
         for callback in self._callbacks:
             answer = callback.on_epoch(epoch)
@@ -253,10 +255,8 @@ class RunJournal(Silent):
         self.finished[-1]["kept_epoch"] = epoch + 1
 
     def close(self) -> None:
-        """Call `on_train_end` of every callback, even if one of them raises."""
-        with ExitStack() as stack:
-            for callback in reversed(self._callbacks):
-                stack.callback(callback.on_train_end)
+        """End the callbacks that this journal has created. The shared ones may outlive a failed rank."""
+        end_callbacks(self._own_callbacks)
 
     def checkpoint_due(self) -> bool:
         return self._leads and self._checkpoints.is_due()
@@ -318,3 +318,8 @@ class RunJournal(Silent):
             )
             for callback in self._callbacks:
                 callback.on_task_begin(task)
+
+
+def _finite_or_none(metric: float | None) -> float | None:
+    """Convert a metric, which may be a tensor or a NumPy scalar, to a value that JSON can hold."""
+    return float(metric) if metric is not None and math.isfinite(metric) else None

@@ -60,7 +60,7 @@ def resolve(config: Config, dataset: Dataset, cores: int, parts: UserObjects = N
         parts: The objects that a program passed beside the options.
     """
     check_ranges(config)
-    config = with_device(config, logger.info)
+    config = with_device(config)
     config, dataset, outline = _fit_model_to_data(config, dataset, parts)
     dataset = _apply_weights(config, dataset, outline, parts)
     config = _choose_steps(config, dataset, outline)
@@ -69,7 +69,7 @@ def resolve(config: Config, dataset: Dataset, cores: int, parts: UserObjects = N
     threads = _choose_threads(config, outline, cores)
     set_threads(threads)
     choose_precision = decided if config.training.device == "cpu" else decided_on_gpu
-    config = config.changed(threads=threads, dtype=choose_precision(config.training.dtype, logger.info))
+    config = config.changed(threads=threads, dtype=choose_precision(config.training.dtype))
 
     run = _plan_run(config, dataset, parts, threads, layerwise=isinstance(outline, DBN))
     if size := plans.evaluation_batch_size(config, dataset.examples):

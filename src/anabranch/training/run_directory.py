@@ -3,7 +3,7 @@
     config.toml          all settings, resolved; also the file that is locked during training
     environment.json     versions, machine and commit
     data.json            fingerprint and preprocessing of the data
-    steps.jsonl          one line per step and per epoch (see `record.py`)
+    steps.jsonl          one line per step and per epoch (see `callbacks/recorder.py`)
     checkpoints/000007/  the newest checkpoints (see `checkpoint.py`)
     summary.json         the results; present once the run has finished
     model.safetensors    the trained model

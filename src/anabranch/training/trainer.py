@@ -12,7 +12,7 @@ from anabranch.comm.base import Communicator, Feature
 from anabranch.errors import Interrupted, PeerLost
 from anabranch.strategies.parameter_server.meeting import together
 from anabranch.training.backend import Backend, ProcessBackend
-from anabranch.training.callbacks.base import Callback
+from anabranch.training.callbacks.base import Callback, TaskInfo, end_callbacks
 from anabranch.training.callbacks.progress import Display
 from anabranch.training.config.schema import Config
 from anabranch.training.model_phases import ModelWorkload
@@ -56,11 +56,16 @@ class Trainer:
             Interrupted: A signal arrived, and a checkpoint was written.
             StorageError: A file cannot be written.
         """
-        comm = self.backend.comm
-        with self.stop.listening(announce=self.backend.leads) if self.folder else nullcontext():
-            if comm and isinstance(self.run, ResolvedRun) and survives_failures(self.run.config, comm):
-                return together(comm, partial(self._train_on_survivors, self.run, comm.size))
-            return self._start_ranks()
+        comm, usage = self.backend.comm, _UsageFlag()
+        trainer = replace(self, callbacks=[usage, *self.callbacks]) if self.callbacks else self
+        try:
+            with self.stop.listening(announce=self.backend.leads) if self.folder else nullcontext():
+                if comm and isinstance(self.run, ResolvedRun) and survives_failures(self.run.config, comm):
+                    return together(comm, partial(trainer._train_on_survivors, self.run, comm.size))
+                return trainer._start_ranks()
+        finally:
+            if usage.called:
+                end_callbacks(self.callbacks)
 
     def _train_on_survivors(self, run: ResolvedRun, processes: int, survivors: Communicator) -> Summary:
         """Train from the last checkpoint on the processes that are left of the original number."""
@@ -89,6 +94,15 @@ class Trainer:
 
     def _train_rank(self, workload: Workload, comm: Communicator) -> Summary | None:
         return workload.run_rank(comm, self.callbacks, _run_phases)
+
+
+class _UsageFlag(Callback):
+    """A callback that notes whether any rank of this process has led the run, and so has called the callbacks."""
+
+    called = False
+
+    def on_task_begin(self, _task: TaskInfo) -> None:
+        self.called = True
 
 
 def _run_phases(phases: RankPhases) -> None:

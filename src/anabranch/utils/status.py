@@ -9,7 +9,8 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 
-_printers: dict[int, Callable[[str], None]] = {}  # by thread, because simulated ranks are greenlets of one thread
+# By thread and not by context, because simulated ranks are greenlets of one thread.
+_printers: dict[int, Callable[[str], None] | None] = {}
 
 
 class _Router(logging.Handler):
@@ -22,14 +23,19 @@ class _Router(logging.Handler):
         return True
 
 
+class _StatusLogger(logging.Logger):
+    def isEnabledFor(self, level: int) -> bool:  # noqa: ARG002, N802
+        return True  # `logging.disable` must not hide the progress that a program has asked for
+
+
 # Created outside the registry: `logging.config` disables the registered loggers that it is not told about.
-logger = logging.Logger("anabranch", logging.INFO)
+logger = _StatusLogger("anabranch")
 logger.addHandler(_Router())
 
 
 @contextmanager
-def printing_status(printer: Callable[[str], None]) -> Iterator[None]:
-    """Send this thread's status lines to `printer` instead of the program's log handlers."""
+def printing_status(printer: Callable[[str], None] | None) -> Iterator[None]:
+    """Send this thread's status lines to `printer`, or with None to the program's log handlers."""
     thread = threading.get_ident()
     previous, _printers[thread] = _printers.get(thread), printer
     try:
@@ -38,7 +44,7 @@ def printing_status(printer: Callable[[str], None]) -> Iterator[None]:
         if previous:
             _printers[thread] = previous
         else:
-            del _printers[thread]
+            _printers.pop(thread, None)
 
 
 def hiding_status() -> AbstractContextManager[None]:

@@ -15,6 +15,7 @@ from anabranch.experiments.paper import Scope, World, try_mpi, why_unmeasured, w
 from anabranch.training import device
 from anabranch.training.config.schema import Arithmetic
 from anabranch.training.device import Rates
+from anabranch.utils.status import printing_status
 
 PAPER, QUICK = PAPERS["degrazia2012"], Scope(quick=True)
 FAST = Rates(float32=100.0, bfloat16=200.0)
@@ -85,7 +86,8 @@ def test_a_trial_that_hangs_has_failed(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def decide(folder: Path, asked: Arithmetic) -> tuple[str, list[str]]:
     said: list[str] = []
-    return with_dtype(QUICK, asked, PAPER, folder, said.append).dtype, said
+    with printing_status(said.append):
+        return with_dtype(QUICK, asked, PAPER, folder).dtype, said
 
 
 def finish(folder: Path, name: str, arguments: Sequence[str]) -> Path:

@@ -20,6 +20,7 @@ from anabranch.simulation.calibration.compute import (
 )
 from anabranch.simulation.calibration.measurements import Thoroughness, computing, talking
 from anabranch.simulation.cluster import Cluster, Link, Network, NetworkCosts, Nodes, Placement
+from anabranch.utils.status import printing_status
 
 SMALL = Shape("contrastive", (12, 8))
 TINY = Thoroughness(Grid((SMALL, Shape("backprop", (12, 8, CLASSES))), (4,), 2, 0.001), (SMALL,), 2, 0.001)
@@ -69,7 +70,8 @@ def test_examples_are_bytes_in_the_unit_interval() -> None:
 
 def test_computing_has_a_row_for_each_case() -> None:
     said: list[str] = []
-    rows = SimulatedWorld(1).run(lambda comm: computing(TINY, ["float32"], comm, said.append))[0]
+    with printing_status(said.append):
+        rows = SimulatedWorld(1).run(lambda comm: computing(TINY, ["float32"], comm))[0]
     assert [(row.load.kind, row.batch, row.fused) for row in rows] == [
         ("contrastive", 4, True),
         ("contrastive", 4, False),
@@ -97,7 +99,8 @@ def test_rank_0_has_the_findings() -> None:
     said: list[str] = []
     nodes = Nodes(1, 2)
     costs = NetworkCosts(Cluster("test", nodes, Network(Link(1e-6, 1e9)), ()), Placement(nodes, 2))
-    first, second = SimulatedWorld(2, costs).run(lambda comm: talking(TINY, "float32", comm, said.append))
+    with printing_status(said.append):
+        first, second = SimulatedWorld(2, costs).run(lambda comm: talking(TINY, "float32", comm))
     assert second is None
     assert first is not None
     assert (first.ranks, first.nodes, first.most) == (2, 1, 2)

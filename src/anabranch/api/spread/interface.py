@@ -1,4 +1,4 @@
-"""`anabranch.spread`: a strategy in a training loop that the user writes. Its parts are in `own_loop/`."""
+"""`anabranch.spread`: a strategy in a training loop that the user writes."""
 
 import copy
 from collections.abc import Iterator, Mapping, Sequence

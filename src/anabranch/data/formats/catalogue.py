@@ -74,7 +74,7 @@ def _readers(behavior: Behavior) -> dict[str, Reader]:
         **_table_readers(behavior),
         **dict.fromkeys((".svmlight", ".libsvm", ".svm"), _lazy_reader("formats.tables.svmlight", "read_svmlight")),
         ".npz": partial(read_npz, behavior=behavior),
-        ".npy": read_npy,
+        ".npy": partial(read_npy, behavior=behavior),
         ".mat": partial(read_mat, behavior=behavior),
         **dict.fromkeys((".h5", ".hdf5", ".hdf"), partial(read_hdf5, behavior=behavior)),
         **dict.fromkeys((".pt", ".pth"), partial(read_torch, behavior=behavior)),

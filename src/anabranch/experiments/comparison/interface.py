@@ -161,9 +161,9 @@ def compare(
                 as_options(data, Path(place), Path(place, TERMS)) as read,
                 printing_status(tell),
             ):
-                return time_comparison(_make_arguments(read | given), tell)
+                return time_comparison(_make_arguments(read | given))
         with as_options(data, folder, folder / TERMS) as read, printing_status(tell):
-            study = run_comparison(_make_arguments(read | given), folder, console, tell)
+            study = run_comparison(_make_arguments(read | given), folder, console)
     except AnabranchError as error:
         resumes = isinstance(error, Interrupted) and not given.get("timing_only")
         again = f"stopped; finished runs are kept: go on by the same call with out={str(folder)!r}."

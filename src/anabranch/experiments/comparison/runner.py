@@ -2,7 +2,7 @@
 
 import dataclasses
 import json
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -52,20 +52,19 @@ from anabranch.utils.cores import cores
 from anabranch.utils.files import make_folder, write_json
 from anabranch.utils.formatting import counted, quoted
 from anabranch.utils.signals import StopFlag
-from anabranch.utils.status import hiding_status
+from anabranch.utils.status import hiding_status, logger
 from anabranch.utils.toml import dump_dataclass
 
 TERMS = "terms.json"
 
 
-def run_comparison(options: CompareArguments, folder: Path, console: Console, tell: Callable[[str], None]) -> Study:
+def run_comparison(options: CompareArguments, folder: Path, console: Console) -> Study:
     """Run or resume the comparison in `folder`, and write its results.
 
     Args:
         options: the options of the comparison.
         folder: the output folder.
         console: shows progress and tables.
-        tell: prints the lines that may name options, which the command and the function spell differently.
     """
     RunDirectory(folder).check_no_run()
     terms, config = _make_terms(options, folder)
@@ -74,8 +73,8 @@ def run_comparison(options: CompareArguments, folder: Path, console: Console, te
         terms, _ = _make_terms(with_likelihood_ranking(options), folder)
     _check_candidates(terms, dataset)
     terms, more = _reconcile_terms(terms, folder)
-    _announce(terms, tell)
-    _warn_of_unused_network(options, tell)
+    _announce(terms)
+    _warn_of_unused_network(options)
     jobs, planned, flag = options.jobs or cores(), _estimate_costs(terms), StopFlag()
     course = Course(console, sample=len(terms.contenders))
     asked: list[Cell] = []
@@ -92,14 +91,14 @@ def run_comparison(options: CompareArguments, folder: Path, console: Console, te
     except Interrupted as error:
         if known := {cell.name: done for cell in asked if (done := finished(cell, folder / "cells"))}:
             console.print(to_terminal_table(so_far(terms.contenders, known, terms.measure)))
-        tell(f"{len(known)} of {len(planned)} runs finished")
+        logger.info(f"{len(known)} of {len(planned)} runs finished")
         sentence = f"stopped; finished runs are kept: go on with the same command and --out {quoted(folder)}"
         raise Interrupted(error.exit_code - 128, sentence) from error
     write(study, folder)
     return study
 
 
-def time_comparison(options: CompareArguments, tell: Callable[[str], None]) -> Comparison:
+def time_comparison(options: CompareArguments) -> Comparison:
     """Rank the candidates by the predicted time of their final runs, without training."""
     check_timing_options(options)
     terms, config = _make_terms(options, None)
@@ -116,11 +115,11 @@ def time_comparison(options: CompareArguments, tell: Callable[[str], None]) -> C
             rows[one.name] = {"outcome": "a line search depends on what it learns"}
         else:
             stages[one.name] = run, make_stage(run, cluster, options.tasks_per_node)
-    tell(f"timing {counted(terms.epochs, 'epoch')} on {options.parallel.workers} workers of {cluster.name}")
-    _warn_of_unused_network(options, tell)
+    logger.info(f"timing {counted(terms.epochs, 'epoch')} on {options.parallel.workers} workers of {cluster.name}")
+    _warn_of_unused_network(options)
     if missing := unpriced(run, cluster):
-        tell(missing)
-    pace = Pace(len(stages), tell)
+        logger.info(missing)
+    pace = Pace(len(stages), logger.info)
     try:
         for name, (run, stage) in stages.items():
             with hiding_status():
@@ -128,7 +127,7 @@ def time_comparison(options: CompareArguments, tell: Callable[[str], None]) -> C
             pace.ended()
     except (Interrupted, KeyboardInterrupt):
         for line in by_time(rows).table.splitlines() if rows else ():
-            tell(line)
+            logger.info(line)
         raise
     return by_time(rows)
 
@@ -145,7 +144,7 @@ def _make_terms(options: CompareArguments, folder: Path | None) -> tuple[Terms, 
         }
     config = as_config(inherit_settings(options, chosen, ["steps", "dtype"]))
     config = updated(config, {"run": {"rules": chosen["rules"]}}, str((folder or Path()) / TERMS))  # validates it
-    precision = decided(config.training.dtype, print)
+    precision = decided(config.training.dtype)
     terms = Terms(
         contenders=contenders(options.strategies, options.parallel.workers),
         world="mpi" if world == "mpi" else "simulated",
@@ -240,19 +239,19 @@ def _placement_words(options: CompareArguments) -> tuple[str, ...]:
     return ("--cluster", options.cluster, *spread)
 
 
-def _announce(terms: Terms, tell: Callable[[str], None]) -> None:
+def _announce(terms: Terms) -> None:
     names = ", ".join(one.name for one in terms.contenders)
     each = f"{counted(terms.budget, 'learning rate')} and {counted(terms.seeds, 'seed')}"
-    tell(f"{names}: up to {each} each, {len(_estimate_costs(terms))} runs at most")
+    logger.info(f"{names}: up to {each} each, {len(_estimate_costs(terms))} runs at most")
 
 
-def _warn_of_unused_network(options: CompareArguments, tell: Callable[[str], None]) -> None:
+def _warn_of_unused_network(options: CompareArguments) -> None:
     if options.parallel.world == "simulated":
         cluster = load_cluster(options.cluster)
         together = cluster.nodes.count > 1 and cluster.nodes.cores >= options.parallel.workers
         if options.tasks_per_node is None and together:
             for line in unused_network(options.parallel.workers, cluster.name):
-                tell(line)
+                logger.info(line)
 
 
 def _estimate_costs(terms: Terms) -> list[float]:

@@ -58,7 +58,7 @@ class Picture:
         numbers: what can be told of it in numbers.
         wide: it has a row to itself; else there are three in a row.
         smooth: its pixels are not to be seen.
-        colours: what its colours stand for, with their numbers (`colours.py`); charts use them for nothing else.
+        colours: what its colours stand for, with their numbers; charts use them for nothing else.
     """
 
     title: str

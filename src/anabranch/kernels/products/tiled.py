@@ -184,7 +184,7 @@ _part = register_jitable(error_model="numpy")
 
 
 def multiply(a: Tensor, b: Tensor, out: Tensor, beta: float = 0.0) -> None:
-    """See `ways.Multiply`; on torch's threads."""
+    """See `backends.Multiply`; on torch's threads."""
     (m, depth), n = a.shape, b.shape[1]
     if not (a.dtype is b.dtype is out.dtype is torch.float32 and a.is_cpu and b.is_cpu and out.is_cpu):
         raise TypeError("tiled products are of float32 on the CPU")

@@ -2,7 +2,7 @@
 
 import json
 import statistics
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from time import monotonic
@@ -40,6 +40,7 @@ from anabranch.simulation.cluster import Link, Measured
 from anabranch.simulation.cluster.collectives import interpolate
 from anabranch.utils.cores import get_affinity
 from anabranch.utils.files import write_json
+from anabranch.utils.status import logger
 from anabranch.utils.toml import dump_dataclass, load_dataclass
 
 K = TypeVar("K")
@@ -141,7 +142,6 @@ def measured(collected: Sequence[Table], contended: Sequence[Contention], ranks:
     return tables(kept | among, ranks)
 
 
-Say = Callable[[str], None]
 WORD_SECONDS = 5.0  # between two words about the course
 
 
@@ -166,7 +166,7 @@ THOROUGH = Thoroughness(FULL, GRADIENTS, rounds=4, seconds=0.1)
 COARSE = Thoroughness(QUICK, GRADIENTS[1::2], rounds=2, seconds=0.03)
 
 
-def computing(how: Thoroughness, precisions: Sequence[Precision], comm: Communicator, say: Say) -> list[Row]:
+def computing(how: Thoroughness, precisions: Sequence[Precision], comm: Communicator) -> list[Row]:
     """The time of each training step of the grid, by this rank alone: the median over the rounds."""
     cases = [case for precision in precisions for case in how.grid.cases(precision)]
     times: list[list[float]] = [[] for _ in cases]
@@ -175,7 +175,7 @@ def computing(how: Thoroughness, precisions: Sequence[Precision], comm: Communic
     for turn in range(how.grid.rounds):
         for number, case in enumerate(cases):
             if monotonic() >= next_word:
-                say(f"computing: training step {turn * len(cases) + number + 1} of {all_of_them}")
+                logger.info(f"computing: training step {turn * len(cases) + number + 1} of {all_of_them}")
                 next_word = monotonic() + WORD_SECONDS
             times[number].append(seconds_per_step(case, own, seconds=how.grid.seconds))
     return [
@@ -184,14 +184,13 @@ def computing(how: Thoroughness, precisions: Sequence[Precision], comm: Communic
     ]
 
 
-def talking(how: Thoroughness, precision: Precision, comm: Communicator, say: Say) -> Measurements | None:
+def talking(how: Thoroughness, precision: Precision, comm: Communicator) -> Measurements | None:
     """What it takes these ranks to talk, and to compute at the same time; at rank 0, None elsewhere. Collective.
 
     Args:
         how: thoroughly this is to be measured.
         precision: of the training steps.
         comm: the ranks.
-        say: shows a line; at rank 0 alone.
     """
     where, latency = places(comm, get_affinity()), interface_latency(comm)
     inside: list[list[Sample]] = []
@@ -200,7 +199,7 @@ def talking(how: Thoroughness, precision: Precision, comm: Communicator, say: Sa
     contended: list[Contention] = []
     for turn in range(how.rounds):
         if comm.rank == 0:
-            say(f"{comm.size} ranks: round {turn + 1} of {how.rounds}")
+            logger.info(f"{comm.size} ranks: round {turn + 1} of {how.rounds}")
         inside += _samples(comm, where.inside)
         between += _samples(comm, where.between)
         if where.nodes == 1:

@@ -12,7 +12,6 @@ from anabranch.simulation.calibration.compute import augmentation_speed
 from anabranch.simulation.calibration.fit import fit
 from anabranch.simulation.calibration.measurements import (
     Measurements,
-    Say,
     Thoroughness,
     computing,
     talking,
@@ -27,22 +26,22 @@ from anabranch.utils.files import write_text
 LIKE = "laptop"  # whose links are taken where there is no MPI
 
 
-def measure_computation(how: Thoroughness, comm: Communicator, say: Say) -> Computing:
+def measure_computation(how: Thoroughness, comm: Communicator) -> Computing:
     """Measure this process's training speed in each precision that suits the machine."""
     precisions: list[Precision] = ["float32"]
     if measured_rates().choice == "bf16-mixed":
         precisions.append("bf16-mixed")
     for precision in precisions:
         make_ready(precision, augmented=True)
-    rows = computing(how, precisions, comm, say)
+    rows = computing(how, precisions, comm)
     return Computing(fit(rows), add_bandwidth(), cores(), augmentation_speed(how.grid.rounds, how.grid.seconds))
 
 
-def measure_communication(how: Thoroughness, comm: Communicator, say: Say) -> Measurements | None:
+def measure_communication(how: Thoroughness, comm: Communicator) -> Measurements | None:
     """Measure the communication between the ranks of `comm`. Collective; only rank 0 gets the result."""
     precision: Precision = "bf16-mixed" if share_text(comm, measured_rates().choice) == "bf16-mixed" else "float32"
     make_ready(precision)
-    return talking(how, precision, comm, say)
+    return talking(how, precision, comm)
 
 
 def write_cluster_file(

@@ -1,6 +1,7 @@
 """The interface of everything that observes training."""
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -127,7 +128,14 @@ class Callback:
         """Handle the end of a task."""
 
     def on_train_end(self) -> None:
-        """Release resources after the last task. It is also called if training raises an exception."""
+        """Release resources. It is called once if a task has begun, even if training raises an exception."""
+
+
+def end_callbacks(callbacks: Sequence[Callback]) -> None:
+    """Call `on_train_end` of each callback in order, even if one of them raises."""
+    with ExitStack() as stack:
+        for callback in reversed(callbacks):
+            stack.callback(callback.on_train_end)
 
 
 class _EpochFunction(Callback):

@@ -2,7 +2,7 @@
 
 import os
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from statistics import median
 from typing import TypeVar
 
@@ -17,6 +17,7 @@ from anabranch.utils.formatting import counted
 from anabranch.utils.launch import TERMINAL
 from anabranch.utils.launch_info import on_terminal, started_ranks
 from anabranch.utils.output import safe_stdout, say
+from anabranch.utils.status import logger
 
 LISTED = 8  # ranks with a line of their own: all, or the slowest
 BAR = 30  # columns of the fastest rank's
@@ -57,7 +58,7 @@ FIRST_SECONDS = 2.0  # before the first, of work that may be short
 T = TypeVar("T")
 
 
-def with_progress(items: Iterable[T], total: int, what: str, say: Callable[[str], None]) -> Iterator[T]:
+def with_progress(items: Iterable[T], total: int, what: str) -> Iterator[T]:
     """Pass on `items`, of which there are `total`, and say now and then how many are done and how long the rest takes.
 
     Nothing is said of what takes less than two seconds.
@@ -67,7 +68,7 @@ def with_progress(items: Iterable[T], total: int, what: str, say: Callable[[str]
     for number, item in enumerate(items):
         if number and (now := time.monotonic()) >= due:
             left = (now - began) / number * (total - number)
-            say(f"{what}: {number:,} of {total:,}, {left:.0f} s left")
+            logger.info(f"{what}: {number:,} of {total:,}, {left:.0f} s left")
             due = now + PLAIN_SECONDS
         yield item
 

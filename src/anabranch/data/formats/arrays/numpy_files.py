@@ -94,7 +94,9 @@ def _values(file: IO[bytes], shape: tuple[int, ...], fortran: bool, dtype: np.dt
     return array
 
 
-def read_npy(path: Path, labels: str | None = None, /, *, map_above_bytes: int = MAP_ABOVE_BYTES) -> Content:
+def read_npy(
+    path: Path, labels: str | None = None, /, *, map_above_bytes: int = MAP_ABOVE_BYTES, behavior: Behavior = CURRENT
+) -> Content:
     """Features [n, ...] from NAME.npy, with labels [n] from NAME.labels.npy or another usual name beside it.
 
     So y_train.npy belongs to x_train.npy, and x_test.npy with y_test.npy is the test part.
@@ -107,7 +109,7 @@ def read_npy(path: Path, labels: str | None = None, /, *, map_above_bytes: int =
         UsageError: a file may not be read, there is no file `labels`, or there is not enough memory.
     """
     if _begins(path, _ARCHIVE):
-        return read_npz(path, labels)
+        return read_npz(path, labels, behavior=behavior)
     opened = partial(_npy, map_above_bytes=map_above_bytes)
     return with_others(opened(path), path, opened, labels, mapped=path.stat().st_size > map_above_bytes)
 
