@@ -22,7 +22,7 @@ from sklearn.model_selection import train_test_split
 import anabranch
 from anabranch.errors import UsageError
 from anabranch.models import DBN, RBM
-from anabranch.objectives.evaluation.likelihood import likelihood
+from anabranch.objectives.evaluation.partition import likelihood
 from anabranch.strategies import CATALOGUE
 from anabranch.utils.formatting import likelihood_lines
 

@@ -55,8 +55,7 @@ from anabranch.strategies.parameter_server.client import Client
 from anabranch.strategies.parameter_server.messages import Final
 from anabranch.strategies.parameter_server.onesided import OneSided, opened
 from anabranch.strategies.parameter_server.partition import Partition, partition
-from anabranch.strategies.parameter_server.shard_server import ShardServer
-from anabranch.strategies.parameter_server.tracker import TaskTracker, Worker
+from anabranch.strategies.parameter_server.shard_server import ShardServer, TaskTracker, Worker
 from anabranch.strategies.parameter_server.transport import PushInfo, Transport, WorkerTotals
 from anabranch.strategies.parameter_server.update import Add, Descend, ShardStore, Update
 from anabranch.utils.launch import find_mpirun, mpirun_command

@@ -32,8 +32,7 @@ from anabranch.strategies.parameter_server.client import Client
 from anabranch.strategies.parameter_server.encoder import Encoder
 from anabranch.strategies.parameter_server.messages import Final
 from anabranch.strategies.parameter_server.partition import partition
-from anabranch.strategies.parameter_server.shard_server import ShardServer
-from anabranch.strategies.parameter_server.tracker import TaskTracker, Worker
+from anabranch.strategies.parameter_server.shard_server import ShardServer, TaskTracker, Worker
 from anabranch.strategies.parameter_server.transport import PushInfo, WorkerTotals
 from anabranch.strategies.parameter_server.update import Descend, ShardStore
 from anabranch.strategies.parameter_server.vectors import Push

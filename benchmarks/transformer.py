@@ -34,7 +34,7 @@ import torch
 from torch import Tensor
 
 import anabranch
-from anabranch.comm.abilities import VirtualTime, virtual_time
+from anabranch.comm.base import VirtualTime, virtual_time
 from anabranch.experiments.papers.douillard.trials import Decoder, Windows, cross_entropy, sources, spread
 from anabranch.simulation.cluster import Cluster, Link, load_cluster
 from anabranch.strategies import Hosting

@@ -17,6 +17,7 @@ FORMER_NAMES = {
     "cluster.pace": "Pace",
     "cluster.placement": "Placement",
     "comm.failures": "Fate RankDied",
+    "comm.ledger": "Account Ledger Span",
     "comparison.result": "Comparison Standing",
     "data.origin": "Origin",
     "evaluation.partition": "LogPartition",

@@ -17,7 +17,7 @@ from anabranch.comm.base import Communicator
 from anabranch.comm.simulated import SimulatedWorld
 from anabranch.data import Examples
 from anabranch.kernels.products import using
-from anabranch.kernels.products.autotune import remembered
+from anabranch.kernels.products.backends import remembered
 from anabranch.models import DBN, RBM
 from anabranch.objectives import ContrastiveDivergence, Objective, Precision, back_propagation
 from anabranch.objectives.base import pattern_dtype

@@ -9,7 +9,7 @@ from types import ModuleType
 
 ALIASES = {
     "cluster": "anabranch.simulation.cluster",
-    "cluster.compute": "anabranch.simulation.cluster.compute",
+    "cluster.compute": "anabranch.simulation.cluster.workers",
     "cluster.description": "anabranch.simulation.cluster.description",
     "cluster.disturbances": "anabranch.simulation.cluster.description",
     "cluster.network": "anabranch.simulation.cluster.network",
@@ -17,8 +17,10 @@ ALIASES = {
     "cluster.pace": "anabranch.simulation.cluster.workers",
     "cluster.placement": "anabranch.simulation.cluster.workers",
     "comm.failures": "anabranch.comm.costs",
+    "comm.ledger": "anabranch.comm.costs",
     "comparison": "anabranch.experiments.comparison",
     "comparison.result": "anabranch.experiments.comparison.result",
+    "data.dealing": "anabranch.data.sharding",
     "data.origin": "anabranch.data.tensors",
     "evaluation": "anabranch.objectives.evaluation",
     "evaluation.partition": "anabranch.objectives.evaluation.partition",
@@ -29,6 +31,7 @@ ALIASES = {
     "fitting": "anabranch",
     "fitting.result": "anabranch.api.result",
     "fitting.spreading": "anabranch.api.spread.interface",
+    "kernels.products.trial": "anabranch.kernels.products.backends",
     "models.convolutional.layers": "anabranch.models.convolutional.description",
     "models.potts": "anabranch.models.rbm",
     "options": "anabranch.training.config",

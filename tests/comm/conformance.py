@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 from anabranch.comm import Communicator, Feature, Op
-from anabranch.comm.abilities import of_node
+from anabranch.comm.base import of_node
 from anabranch.errors import AnabranchError, CommunicationError, ReceiveTimeout, Unsupported, UsageError
 
 FLOATS = (torch.float32, torch.float64, torch.bfloat16, torch.float16)

@@ -3,7 +3,7 @@
 from typing import Any
 
 from anabranch.comm import Account, Communicator, Counting, SimulatedCommunicator, SimulatedWorld
-from anabranch.comm.abilities import of_node, offstage, time_spent, virtual_time
+from anabranch.comm.base import of_node, offstage, time_spent, virtual_time
 from anabranch.comm.costs import ZeroCosts
 
 

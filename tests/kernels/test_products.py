@@ -5,7 +5,7 @@ import torch
 
 from anabranch.errors import UsageError
 from anabranch.kernels import machine
-from anabranch.kernels.products import Ways, autotune
+from anabranch.kernels.products import Ways, backends
 from anabranch.kernels.products.backends import available
 from anabranch.utils.cores import using_threads
 
@@ -77,7 +77,7 @@ def test_a_wrong_name_lists_the_right_ones(name):
 @pytest.mark.slow
 def test_the_trial_is_remembered_and_made_again_if_its_file_is_damaged(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
-    ask, shape = autotune.remembered.__wrapped__, (8, 8, 8, torch.float64)
+    ask, shape = backends.remembered.__wrapped__, (8, 8, 8, torch.float64)
     first = ask(*shape)
     (file,) = (tmp_path / "anabranch" / "products").iterdir()
     assert file.read_text() == first
@@ -89,8 +89,8 @@ def test_the_trial_is_remembered_and_made_again_if_its_file_is_damaged(tmp_path,
 
 @pytest.mark.parametrize(("seconds", "winner"), [(0.95, "preferred"), (0.8, "other")])
 def test_a_later_way_must_win_by_a_margin(seconds, winner, monkeypatch):
-    monkeypatch.setattr(autotune, "_seconds", lambda way, _: way)
-    assert autotune.fastest({"preferred": 1.0, "other": seconds}, []) == winner
+    monkeypatch.setattr(backends, "_seconds", lambda way, _: way)
+    assert backends.fastest({"preferred": 1.0, "other": seconds}, []) == winner
 
 
 @pytest.mark.parametrize(
@@ -104,7 +104,7 @@ def test_fma_is_detected(triple, features, expected, monkeypatch):
 
 def test_choice_is_per_target_and_never_tiled_without_fma(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
-    monkeypatch.setattr(autotune, "fastest", lambda ways, cases: next(iter(ways)))
+    monkeypatch.setattr(backends, "fastest", lambda ways, cases: next(iter(ways)))
     for features, expected in (("+avx,+fma", "tiled"), ("", "torch")):
         monkeypatch.setattr(machine, "get_target", lambda features=features: ("x86_64-linux", "generic", features))
-        assert autotune.remembered.__wrapped__(8, 8, 8, torch.float32) == expected
+        assert backends.remembered.__wrapped__(8, 8, 8, torch.float32) == expected

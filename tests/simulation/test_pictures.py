@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from PIL import Image
 
-from anabranch.comm.ledger import KINDS, Span
+from anabranch.comm.costs import KINDS, Span
 from anabranch.simulation.pictures import describe_truncation, draw_sweep, draw_timeline, merge_spans, truncate_spans
 from anabranch.simulation.sweep import relative
 

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from anabranch.comm.ledger import Account
+from anabranch.comm.costs import Account
 from anabranch.data import Dataset, Examples
 from anabranch.seeding import generator
 from anabranch.simulation.cluster import AugmentationSpeed, Cluster, Link, Network, Nodes, Speed

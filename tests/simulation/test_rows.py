@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from test_charged import stage
 
-from anabranch.comm.ledger import Account
+from anabranch.comm.costs import Account
 from anabranch.simulation.rows import learning_row, seconds_to_target, timing_row
 from anabranch.simulation.sweep import FINISHED
 

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 import torch
 
-from anabranch.comm.ledger import Account
+from anabranch.comm.costs import Account
 from anabranch.data import Dataset, Examples
 from anabranch.errors import PeerLost, UsageError
 from anabranch.seeding import generator

@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from anabranch.comm.ledger import KINDS, Ledger, Span
+from anabranch.comm.costs import KINDS, Ledger, Span
 from anabranch.simulation.trace import sums, trace_bytes, trace_events, write_trace
 
 SCHEMA = json.loads(Path(__file__).with_name("trace_schema.json").read_text())

@@ -29,7 +29,7 @@ from anabranch.strategies import (
 from anabranch.strategies.monitor import Throughput
 from anabranch.strategies.parameter_server import Add, Plan, Replica, asynchronous
 from anabranch.strategies.parameter_server.quorum import Quorum, pass_lengths
-from anabranch.strategies.parameter_server.tracker import Worker
+from anabranch.strategies.parameter_server.shard_server import Worker
 from anabranch.strategies.shard import SERVES
 from anabranch.testing.asynchronous import CHECKS
 from anabranch.testing.tasks import Quadratic, TrafficJournal, make_shard, train

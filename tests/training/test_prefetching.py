@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 
 from anabranch.comm import SimulatedCommunicator, SimulatedWorld
-from anabranch.comm.abilities import virtual_time
+from anabranch.comm.base import virtual_time
 from anabranch.comm.costs import Fate
 from anabranch.errors import Interrupted, ReceiveTimeout
 from anabranch.strategies.shard import Shard

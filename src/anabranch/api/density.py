@@ -22,8 +22,7 @@ from anabranch.data.tensors import Array
 from anabranch.errors import UsageError, speaking_python, unknown_name
 from anabranch.models import DBN
 from anabranch.models.gibbs import Gibbs, imputed, tempered_states
-from anabranch.objectives.evaluation.likelihood import possible, scores, top_partition
-from anabranch.objectives.evaluation.partition import RUNS, STEPS, LogPartition
+from anabranch.objectives.evaluation.partition import RUNS, STEPS, LogPartition, possible, scores, top_partition
 from anabranch.training.config.schema import Config
 from anabranch.utils.global_state import exclusive
 from anabranch.utils.notices import Notice

@@ -8,15 +8,18 @@ from typing import Annotated, Any, Literal
 
 import tyro
 
-from anabranch.api.evaluation import (
+from anabranch.api.loading import Trained, class_names, read_trained
+from anabranch.api.selection import (
+    Part,
+    Selection,
     count_outputs,
     estimate_likelihood,
     fit_to_network,
     iterate_batches,
+    other_part,
+    own_part,
     write_predictions,
 )
-from anabranch.api.loading import Trained, class_names, read_trained
-from anabranch.api.selection import Part, Selection, other_part, own_part
 from anabranch.cli.finished import alone, check_spared, use_threads
 from anabranch.data import Scale, check_unit_interval
 from anabranch.data.pictures import check_taken

@@ -10,9 +10,16 @@ from rich.console import Console
 from anabranch.experiments.output import write_page
 from anabranch.experiments.report.sharing import SHARES
 from anabranch.experiments.report.wanted import wanted
-from anabranch.experiments.split_study import SplitArguments, check_cut, make_job, time_step, write_results
+from anabranch.experiments.split_study import (
+    SplitArguments,
+    check_cut,
+    make_job,
+    rank_row,
+    table,
+    time_step,
+    write_results,
+)
 from anabranch.simulation.planner import choose, describe_choice
-from anabranch.simulation.shares import rank_row, table
 from anabranch.simulation.sweep import parse_counts
 from anabranch.training.config.arguments import check_unread
 from anabranch.training.run_directory import RunDirectory

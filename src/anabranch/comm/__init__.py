@@ -6,8 +6,7 @@
 from typing import TYPE_CHECKING, Any
 
 from anabranch.comm.base import Communicator, Feature, Json, Op, Window
-from anabranch.comm.costs import Costs, Fate, Links, Price, RankDied, Transfer, ZeroCosts
-from anabranch.comm.ledger import Account, Ledger, Span
+from anabranch.comm.costs import Account, Costs, Fate, Ledger, Links, Price, RankDied, Span, Transfer, ZeroCosts
 from anabranch.comm.simulated import SimulatedCommunicator, SimulatedWorld
 from anabranch.comm.wrappers import Counting
 

@@ -13,10 +13,8 @@ from torch import Tensor
 
 from anabranch.comm import checks
 from anabranch.comm import checks as records
-from anabranch.comm.abilities import Spent
-from anabranch.comm.base import Communicator, Feature, Json, Op, Request
+from anabranch.comm.base import Communicator, Done, Feature, Json, Op, Request, Spent
 from anabranch.comm.reduce import HALF, Workspace, divide, reduce_in_order
-from anabranch.comm.requests import Done
 from anabranch.comm.simulated.group import by_color
 from anabranch.comm.simulated.scheduler import Scheduler
 from anabranch.comm.tensors import gather_all

@@ -10,7 +10,7 @@ from typing import Self
 import torch
 from torch import Tensor
 
-from anabranch.comm import abilities, checks
+from anabranch.comm import base, checks
 from anabranch.comm.base import Communicator, Feature, Op, Request, Window
 from anabranch.comm.wrappers import Around
 from anabranch.errors import Unsupported, flag
@@ -18,7 +18,7 @@ from anabranch.errors import Unsupported, flag
 
 def reaching(comm: Communicator, device: torch.device) -> Communicator:
     """`comm` for tensors on `device` and on the CPU."""
-    if device.type == "cpu" or abilities.virtual_time(comm) is not None:  # whose ranks are all in this process
+    if device.type == "cpu" or base.virtual_time(comm) is not None:  # whose ranks are all in this process
         return comm
     return Staging(comm, device)
 
@@ -30,7 +30,7 @@ class Staging(Around):
         super().__init__(comm)
         self.provides = comm.provides - {Feature.SHARED}
         self._device = device
-        self._direct = device.type == "cuda" and abilities.reads_gpus(comm)
+        self._direct = device.type == "cuda" and base.reads_gpus(comm)
 
     def allreduce(self, x: Tensor, op: Op = "sum") -> None:
         with self._message(x, "allreduce") as here:

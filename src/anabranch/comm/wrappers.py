@@ -8,9 +8,8 @@ from typing import Self
 
 from torch import Tensor
 
-from anabranch.comm import abilities, checks
-from anabranch.comm.abilities import Spent, VirtualTime
-from anabranch.comm.base import Communicator, Feature, Json, Op, Request, Window
+from anabranch.comm import base, checks
+from anabranch.comm.base import Communicator, Feature, Json, Op, Request, Spent, VirtualTime, Window
 
 
 class Around(ABC):
@@ -50,8 +49,8 @@ class Around(ABC):
         return self._wrap(self._comm.shrink())
 
     def of_node(self) -> Self:
-        """See `anabranch.comm.abilities`."""
-        return self._wrap(abilities.of_node(self._comm))
+        """See `anabranch.comm.base`."""
+        return self._wrap(base.of_node(self._comm))
 
     def gather(self, record: Json, root: int = 0) -> list[Json] | None:
         """See `Communicator.gather`."""
@@ -63,18 +62,18 @@ class Around(ABC):
 
     @property
     def spent(self) -> Callable[[], Spent] | None:
-        """See `anabranch.comm.abilities`."""
-        return abilities.time_spent(self._comm)
+        """See `anabranch.comm.base`."""
+        return base.time_spent(self._comm)
 
     @property
     def offstage(self) -> Self:
-        """See `anabranch.comm.abilities`."""
-        return self._wrap(abilities.offstage(self._comm))
+        """See `anabranch.comm.base`."""
+        return self._wrap(base.offstage(self._comm))
 
     @property
     def virtual_time(self) -> VirtualTime | None:
-        """See `anabranch.comm.abilities`."""
-        return abilities.virtual_time(self._comm)
+        """See `anabranch.comm.base`."""
+        return base.virtual_time(self._comm)
 
 
 class Counting(Around):
@@ -161,8 +160,8 @@ class Counting(Around):
 
     @property
     def reads_gpus(self) -> bool:
-        """See `anabranch.comm.abilities`."""
-        return abilities.reads_gpus(self._comm)
+        """See `anabranch.comm.base`."""
+        return base.reads_gpus(self._comm)
 
     def _count(self, operation: str, size: int) -> None:
         self.calls[operation] += 1

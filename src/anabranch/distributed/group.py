@@ -14,8 +14,7 @@ from anabranch.comm.checks import describe
 from anabranch.comm.mpi import MpiCommunicator
 from anabranch.comm.mpi.library import MPI
 from anabranch.distributed.collectives import OPS, Collectives, GroupReducer, check, check_reduction, flat, put
-from anabranch.distributed.messages import Anybody, MessageWork
-from anabranch.distributed.work import CollectiveWork, Ordered, leave_alone
+from anabranch.distributed.work import Anybody, CollectiveWork, MessageWork, Ordered, leave_alone
 from anabranch.errors import UsageError
 
 

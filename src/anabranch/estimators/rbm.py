@@ -36,8 +36,7 @@ from anabranch.estimators.workers import Workers, workers_of
 from anabranch.kernels import Array
 from anabranch.models import DBN, RBM
 from anabranch.models.gibbs import Gibbs, imputed, tempered_states
-from anabranch.objectives.evaluation.likelihood import scores, top_partition
-from anabranch.objectives.evaluation.partition import RUNS, STEPS, LogPartition
+from anabranch.objectives.evaluation.partition import RUNS, STEPS, LogPartition, scores, top_partition
 from anabranch.objectives.likelihood import start_at
 from anabranch.optim import Rule
 from anabranch.strategies import SampledAveraging, Strategy, strategy

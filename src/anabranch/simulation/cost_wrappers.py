@@ -6,8 +6,7 @@ from dataclasses import replace
 import torch
 from torch import Tensor
 
-from anabranch.comm.abilities import VirtualTime
-from anabranch.comm.base import Communicator
+from anabranch.comm.base import Communicator, VirtualTime
 from anabranch.models import DBN
 from anabranch.models.parallel.layout import WORD, evenly
 from anabranch.models.parallel.network import SplitNetwork, Worked

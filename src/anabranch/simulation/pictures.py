@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 from torch import nn
 
-from anabranch.comm.ledger import KINDS, Span
+from anabranch.comm.costs import KINDS, Span
 from anabranch.models.parallel.layout import ROWS, is_picture
 from anabranch.models.parallel.plan import Cell, SplitPlan
 from anabranch.simulation import charts

@@ -25,8 +25,8 @@ from anabranch.objectives import Precision
 from anabranch.objectives.feedforward import fits
 from anabranch.simulation.cluster import Cluster, Load, NetworkCosts, Placement, slowdown, step_seconds
 from anabranch.simulation.cluster.collectives import shape_of
-from anabranch.simulation.cluster.compute import fitting
 from anabranch.simulation.cluster.network import sharing_cards
+from anabranch.simulation.cluster.workers import fitting
 from anabranch.simulation.loads import load_of
 from anabranch.simulation.replica import Sharing, copies, outline, step_time
 from anabranch.training.config.checks import check_ranges

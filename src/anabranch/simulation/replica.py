@@ -8,7 +8,7 @@ from typing import NamedTuple
 import torch
 from torch import nn
 
-from anabranch.comm.ledger import KINDS, Ledger
+from anabranch.comm.costs import KINDS, Ledger
 from anabranch.comm.simulated import SimulatedCommunicator
 from anabranch.errors import UsageError, flag
 from anabranch.models.parallel.network import SplitNetwork

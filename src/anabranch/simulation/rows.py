@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from anabranch.comm.ledger import KINDS, Account
+from anabranch.comm.costs import KINDS, Account
 from anabranch.simulation.stage import Stage
 from anabranch.simulation.sweep import FINISHED, Row
 from anabranch.strategies.parameter_server.transport import mean

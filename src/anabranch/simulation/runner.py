@@ -9,7 +9,7 @@ from typing import Any
 
 import tomli_w
 
-from anabranch.comm.ledger import Ledger
+from anabranch.comm.costs import Ledger
 from anabranch.data import Dataset
 from anabranch.errors import CheckpointError, Interrupted, PeerLost, UsageError, flag
 from anabranch.simulation.cluster import Cluster, to_toml

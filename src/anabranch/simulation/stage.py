@@ -8,9 +8,8 @@ from zlib import crc32
 import torch
 from torch import Tensor
 
-from anabranch.comm.abilities import VirtualTime, virtual_time
-from anabranch.comm.base import Communicator
-from anabranch.comm.ledger import Account, Ledger
+from anabranch.comm.base import Communicator, VirtualTime, virtual_time
+from anabranch.comm.costs import Account, Ledger
 from anabranch.comm.simulated import SimulatedWorld
 from anabranch.data.augmentation.rows import picture_shape
 from anabranch.data.examples import Rows
@@ -30,7 +29,7 @@ from anabranch.simulation.cluster import (
     step_seconds,
     update_seconds,
 )
-from anabranch.simulation.cluster.compute import fitting
+from anabranch.simulation.cluster.workers import fitting
 from anabranch.simulation.cost_wrappers import Charged, Seconds, Update, network_of, remaining, worked
 from anabranch.simulation.loads import loads
 from anabranch.strategies.shard import Renewed, rows_in, taken_each

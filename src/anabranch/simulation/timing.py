@@ -11,8 +11,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from anabranch.comm.abilities import offstage
-from anabranch.comm.base import Communicator
+from anabranch.comm.base import Communicator, offstage
 from anabranch.data.examples import Rows
 from anabranch.errors import UsageError, flag
 from anabranch.models import DBN

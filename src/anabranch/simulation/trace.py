@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
-from anabranch.comm.ledger import KINDS, Span
+from anabranch.comm.costs import KINDS, Span
 from anabranch.utils.files import write_bytes
 
 Event = dict[str, Any]

@@ -21,7 +21,7 @@ one is due. Without it, which is the default (docs/decisions.md), every fetch an
 for; then one replica with n_fetch = n_push = 1 does what its update rule does alone.
 
 With `workers_per_replica` above 1 neighbours on a node share a replica's parameters, and update them without locks: see
-parameter_server/shared_replica.py.
+parameter_server/replica.py.
 
 Deviations: at its end a replica pushes what it has accrued since its last push. The very first fetch is waited for.
 Where the server adapts its rates, a replica's own α is a tenth of the server's: the paper finds Adagrad's to be about

@@ -15,8 +15,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Literal, get_args
 
-from anabranch.comm.base import Communicator
-from anabranch.comm.requests import Every
+from anabranch.comm.base import Communicator, Every
 from anabranch.errors import unknown_name
 from anabranch.optim import DEFAULT_RULE, Rule
 from anabranch.strategies.declaration import declared

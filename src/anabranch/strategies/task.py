@@ -15,8 +15,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from anabranch.comm.abilities import offstage
-from anabranch.comm.base import Communicator
+from anabranch.comm.base import Communicator, offstage
 from anabranch.errors import DivergedError, Interrupted, UsageError
 from anabranch.objectives.base import Objective
 from anabranch.optim import FlatOptimizer, Rule

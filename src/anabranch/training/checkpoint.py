@@ -18,7 +18,7 @@ from typing import Any
 from torch import Tensor
 
 from anabranch.comm.base import Communicator, Json
-from anabranch.comm.ledger import Account
+from anabranch.comm.costs import Account
 from anabranch.errors import CheckpointError
 from anabranch.models.state import ENCODED
 from anabranch.strategies import TaskState

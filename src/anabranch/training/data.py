@@ -9,8 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from anabranch.comm.abilities import offstage
-from anabranch.comm.base import Communicator
+from anabranch.comm.base import Communicator, offstage
 from anabranch.comm.tensors import share_text
 from anabranch.data import Dataset, Examples, Note, Sketch, load, sketch, watched
 from anabranch.data.division import FindIds

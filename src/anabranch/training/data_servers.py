@@ -14,8 +14,7 @@ from typing import TypeVar
 import torch
 from torch import Tensor
 
-from anabranch.comm.abilities import virtual_time
-from anabranch.comm.base import Communicator, Request
+from anabranch.comm.base import Communicator, Request, virtual_time
 from anabranch.data.augmentation.rows import augmented
 from anabranch.data.examples import Rows
 from anabranch.errors import Interrupted, PeerLost

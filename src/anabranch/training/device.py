@@ -7,7 +7,7 @@ import torch
 from torch import nn
 
 from anabranch.kernels.products import PLAIN, Ways
-from anabranch.kernels.products.autotune import remembered
+from anabranch.kernels.products.backends import remembered
 from anabranch.models import DBN, RBM
 from anabranch.objectives import Precision
 from anabranch.objectives.feedforward import units_of

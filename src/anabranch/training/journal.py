@@ -11,8 +11,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from anabranch.comm.abilities import Spent, offstage, time_spent, virtual_time
-from anabranch.comm.base import Communicator, Json
+from anabranch.comm.base import Communicator, Json, Spent, offstage, time_spent, virtual_time
 from anabranch.errors import UsageError
 from anabranch.strategies import EpochReport, Silent, TaskState, Throughput
 from anabranch.training.callbacks.base import Callback, Epoch, TaskInfo, end_callbacks

@@ -9,8 +9,7 @@ from typing import Any
 
 import torch
 
-from anabranch.comm.abilities import offstage, virtual_time
-from anabranch.comm.base import Communicator
+from anabranch.comm.base import Communicator, offstage, virtual_time
 from anabranch.comm.staging import reaching
 from anabranch.comm.tensors import share_tensors
 from anabranch.data.examples import Rows
@@ -29,12 +28,11 @@ from anabranch.training.callbacks.base import Callback
 from anabranch.training.callbacks.progress import Display
 from anabranch.training.callbacks.trackers import EventFiles, TimeLimit, Tracker
 from anabranch.training.checkpoint import CheckpointManager
-from anabranch.training.conclusion import conclude_run, move_to_cpu
 from anabranch.training.config.defaults import TRIAL
 from anabranch.training.config.phase import PhaseOptions
 from anabranch.training.data import packed, same_data
 from anabranch.training.data_servers import Prefetcher, examples, prefetched, with_data_servers
-from anabranch.training.evaluator import EpochEvaluation, Evaluator
+from anabranch.training.evaluator import EpochEvaluation, Evaluator, conclude_run, move_to_cpu
 from anabranch.training.journal import RunJournal
 from anabranch.training.placed import placed
 from anabranch.training.plans import FINE_TUNING, TRAINING, Phase

@@ -26,7 +26,7 @@ from anabranch.models import DBN, RBM
 from anabranch.objectives import Accumulated, Objective, Precision
 from anabranch.objectives.contrastive import check_settings
 from anabranch.objectives.denoising import check_corruption
-from anabranch.objectives.evaluation.likelihood import likelihood
+from anabranch.objectives.evaluation.partition import likelihood
 from anabranch.objectives.layerwise import contrastive_divergence, denoising
 from anabranch.objectives.likelihood import start_at
 from anabranch.seeding import derive_seed

@@ -24,7 +24,7 @@ from anabranch.errors import UsageError, flag
 from anabranch.models import DBN, mlp
 from anabranch.models.mlp import UNITS
 from anabranch.objectives import Precision, warm_up
-from anabranch.objectives.evaluation.likelihood import possible
+from anabranch.objectives.evaluation.partition import possible
 from anabranch.objectives.feedforward import units_of
 from anabranch.objectives.numerics import FLOAT32
 from anabranch.training import plans

@@ -17,7 +17,7 @@ from torch import Tensor, nn
 
 from anabranch.comm.processes import PROCESSES
 from anabranch.data.sharding import shard_length, steps_per_epoch
-from anabranch.kernels.products import PLAIN, autotune, in_force
+from anabranch.kernels.products import PLAIN, backends, in_force
 from anabranch.kernels.products.backends import available
 from anabranch.models import DBN, RBM
 from anabranch.models.convolutional.modules import LocallyConnected, PartialConvolution
@@ -105,7 +105,7 @@ def step(products: Products, batch: int, precision: Precision) -> Callable[[], N
     operands, ways = _operands(products, batch, _DTYPES[precision]), available(_DTYPES[precision])
     ways = {"torch": ways["torch"]} if in_force() == PLAIN else ways
     distinct = dict(zip(products.calls, operands, strict=True))
-    best = {call: ways[autotune.fastest(ways, [one[:3]], margin=1.0, seconds=0.02)] for call, one in distinct.items()}
+    best = {call: ways[backends.fastest(ways, [one[:3]], margin=1.0, seconds=0.02)] for call, one in distinct.items()}
 
     def run() -> None:
         for call, (left, right, result, times) in zip(products.calls, operands, strict=True):
@@ -137,12 +137,12 @@ def _operands(products: Products, batch: int, dtype: torch.dtype) -> list[tuple[
 
     The windows of pictures come in blocks, for no convolution needs to have them all in memory.
     """
-    kinds: list[dict[Kind, autotune.Operands]] = []
+    kinds: list[dict[Kind, backends.Operands]] = []
     times = []
     for (inputs, outputs), places in zip(products.matrices, products.places or repeat(1), strict=False):
         times.append(max(1, round(batch * places / _BLOCK)) if places > 1 else 1)
         rows = batch * places // times[-1]
-        kinds.append(dict(zip(get_args(Kind), autotune.operands(rows, inputs, outputs, dtype), strict=True)))
+        kinds.append(dict(zip(get_args(Kind), backends.operands(rows, inputs, outputs, dtype), strict=True)))
     return [(*kinds[number][kind], times[number]) for number, kind in products.calls]
 
 

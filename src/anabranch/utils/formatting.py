@@ -64,7 +64,7 @@ def regression_text(scores: Mapping[str, float | None]) -> str:
 
 
 def likelihood_lines(figures: Mapping[str, Any]) -> list[str]:
-    """A line for each part of what `anabranch.objectives.evaluation.likelihood` has found."""
+    """A line for each part of what `anabranch.objectives.evaluation.partition` has found."""
     what, lines = "log-likelihood at least" if figures["bound"] else "log-likelihood", []
     for name, part in figures["parts"].items():
         nats, low, high = ("unknown" if one is None else f"{one:.2f}" for one in (part["nats"], *part["interval"]))

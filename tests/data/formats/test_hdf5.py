@@ -5,8 +5,7 @@ import h5py
 import numpy as np
 import pytest
 
-from anabranch.data.formats.arrays.hdf5 import read_hdf5
-from anabranch.data.formats.arrays.matlab import read_mat
+from anabranch.data.formats.arrays.matlab import read_hdf5, read_mat
 from anabranch.errors import DataError, UsageError
 
 X = np.arange(12, dtype=np.float32).reshape(4, 3)
@@ -27,7 +26,7 @@ def test_groups_are_parts_of_names(tmp_path: Path) -> None:
 def test_values_of_several_blocks(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, chunks: tuple[int, int] | None
 ) -> None:
-    monkeypatch.setattr("anabranch.data.formats.arrays.hdf5._BLOCK", 24)
+    monkeypatch.setattr("anabranch.data.formats.arrays.matlab._BLOCK", 24)
     with h5py.File(tmp_path / "a.h5", "w") as file:
         file.create_dataset("x", data=X, chunks=chunks)
         file["labels"] = ["a", "b", "ä", "b"]

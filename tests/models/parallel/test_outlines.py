@@ -4,7 +4,7 @@ import pytest
 import torch
 from test_exchange import EXAMPLE_COUNT, HELD, WANTED
 
-from anabranch.comm.ledger import Account
+from anabranch.comm.costs import Account
 from anabranch.comm.simulated import SimulatedCommunicator, SimulatedWorld
 from anabranch.models.parallel.layout import Exchange, lengths
 from anabranch.simulation.cluster import NetworkCosts, Placement, load_cluster

@@ -12,7 +12,7 @@ from anabranch.models import DBN, RBM
 from anabranch.models.flat import flat_parameters
 from anabranch.models.gibbs import Gibbs, imputed, tempered_states
 from anabranch.objectives import MaximumLikelihood
-from anabranch.objectives.evaluation.likelihood import log_likelihoods
+from anabranch.objectives.evaluation.partition import log_likelihoods
 from anabranch.seeding import generator
 from anabranch.types import Batch
 

@@ -17,8 +17,7 @@ from anabranch.strategies import Downpour, EpochReport, FixedEpochs, Hosting, Sh
 from anabranch.strategies.parameter_server.client import Client
 from anabranch.strategies.parameter_server.messages import Final, Kind, RequestHeader, Tag
 from anabranch.strategies.parameter_server.partition import Partition, Piece, hashed
-from anabranch.strategies.parameter_server.shard_server import ShardServer
-from anabranch.strategies.parameter_server.tracker import TaskTracker, Worker
+from anabranch.strategies.parameter_server.shard_server import ShardServer, TaskTracker, Worker
 from anabranch.strategies.parameter_server.transport import FINISHED, PushInfo, TaskStatus, WorkerTotals
 from anabranch.strategies.parameter_server.update import Add, Descend, Put, ShardStore, Update
 from anabranch.strategies.shard import SERVES

@@ -18,10 +18,9 @@ from itertools import pairwise
 import torch
 from torch import Tensor
 
-from anabranch.comm.base import Communicator, Request
+from anabranch.comm.base import Communicator, Every, Request
 from anabranch.comm.compression.codec import Codec, Whole, ready_for, room
 from anabranch.comm.reduce import divide
-from anabranch.comm.requests import Every
 from anabranch.seeding import generator
 
 BUCKET = 2**18  # numbers: at 1 Gbit/s a megabyte takes 8 ms, beside which what a message costs by itself is little

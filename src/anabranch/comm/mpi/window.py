@@ -12,13 +12,12 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
-from anabranch.comm.base import Request
+from anabranch.comm.base import Done, Request
 from anabranch.comm.checks import check_counter, check_exchange, check_rank, check_slice, dtype_name
 from anabranch.comm.mapped import NoRoom
 from anabranch.comm.mpi.buffers import buffer
 from anabranch.comm.mpi.failures import Failures
 from anabranch.comm.mpi.library import MPI
-from anabranch.comm.requests import Done
 from anabranch.errors import CommunicationError, flag
 from anabranch.utils.files import DEV_SHM, get_free_bytes
 

@@ -6,8 +6,7 @@ from typing import Any, NamedTuple, TypeVar
 
 import torch
 
-from anabranch.comm.costs import Links, Price
-from anabranch.comm.ledger import Ledger
+from anabranch.comm.costs import Ledger, Links, Price
 from anabranch.comm.simulated.scheduler import Scheduler, Strand, name_ranks
 from anabranch.errors import CommunicationError, PeerLost
 

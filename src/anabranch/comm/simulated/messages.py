@@ -12,8 +12,7 @@ from operator import attrgetter
 
 from torch import Tensor
 
-from anabranch.comm.costs import Transfer
-from anabranch.comm.ledger import Ledger
+from anabranch.comm.costs import Ledger, Transfer
 from anabranch.comm.simulated.group import Group, PeerWait
 from anabranch.comm.simulated.scheduler import Strand
 from anabranch.errors import CommunicationError, PeerLost, ReceiveTimeout

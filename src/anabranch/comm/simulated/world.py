@@ -14,10 +14,8 @@ from torch import Tensor
 
 from anabranch.comm import checks
 from anabranch.comm import checks as records
-from anabranch.comm.abilities import Spent
-from anabranch.comm.base import Feature, Json, Op, Request, Window
-from anabranch.comm.costs import Costs, Fate, Links, ZeroCosts
-from anabranch.comm.ledger import Account, Ledger
+from anabranch.comm.base import Feature, Json, Op, Request, Spent, Window
+from anabranch.comm.costs import Account, Costs, Fate, Ledger, Links, ZeroCosts
 from anabranch.comm.reduce import reduce_in_order
 from anabranch.comm.simulated.group import (
     Call,
@@ -163,7 +161,7 @@ class SimulatedCommunicator:
 
     @property
     def virtual_time(self) -> "SimulatedCommunicator":
-        """Its members for that are its own: see `anabranch.comm.abilities`."""
+        """Its members for that are its own: see `anabranch.comm.base`."""
         return self
 
     @property
@@ -303,7 +301,7 @@ class SimulatedCommunicator:
         return None if place is None else SimulatedCommunicator(*place)
 
     def of_node(self) -> "SimulatedCommunicator":
-        """The ranks of this node: see `anabranch.comm.abilities`."""
+        """The ranks of this node: see `anabranch.comm.base`."""
 
         def combine(_: list[None]) -> dict[int, tuple[_Shared, int]]:
             return self._group.parted(by_node(self._group.members, self._group.links.same_node))

@@ -15,12 +15,10 @@ from torch._C._distributed_c10d import Work
 
 from anabranch.comm import checks
 from anabranch.comm import checks as records
-from anabranch.comm.abilities import Spent
-from anabranch.comm.base import Feature, Json, Op, Request, Window
+from anabranch.comm.base import Done, Feature, Json, Op, Request, Spent, Window
 from anabranch.comm.checks import check_counter, check_exchange, check_rank, check_slice
 from anabranch.comm.mapped import machine, open_shared
 from anabranch.comm.reduce import SharedReducer, reduce_in_order
-from anabranch.comm.requests import Done
 from anabranch.comm.torch.group import GlooReducer, ProcessGroup, Rendezvous, as_bytes, disconnect, make_group, meet
 from anabranch.comm.torch.messages import Group, Post, Sending
 from anabranch.errors import ReceiveTimeout, Unsupported, flag
@@ -320,7 +318,7 @@ class TorchCommunicator:
         return TorchCommunicator(self._process, name, members, ranks.index(self.rank))
 
     def of_node(self) -> "TorchCommunicator":
-        """The ranks of this machine: see `anabranch.comm.abilities`."""
+        """The ranks of this machine: see `anabranch.comm.base`."""
         machines = [self._process.machines[member] for member in self._place.members]
         part = self.split(machines.index(machines[self.rank]))
         assert part is not None

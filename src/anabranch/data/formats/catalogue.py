@@ -6,13 +6,11 @@ from importlib import import_module
 from pathlib import Path
 
 from anabranch.data.config import CURRENT, Behavior
-from anabranch.data.formats.arrays.hdf5 import read_hdf5
-from anabranch.data.formats.arrays.matlab import read_mat
+from anabranch.data.formats.arrays.matlab import read_hdf5, read_mat
 from anabranch.data.formats.arrays.numpy_files import read_npy, read_npz
 from anabranch.data.formats.arrays.torch_files import read_safetensors, read_torch
 from anabranch.data.formats.content import Content, Header, Reader, Schema, TableReader
-from anabranch.data.formats.pictures.cifar import is_cifar, read_cifar_file
-from anabranch.data.formats.pictures.folder import read_folder
+from anabranch.data.formats.pictures.folder import is_cifar, read_cifar_file, read_folder
 from anabranch.data.formats.pictures.idx import is_idx, read_idx_file
 from anabranch.errors import UsageError, flag
 

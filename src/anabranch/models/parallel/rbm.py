@@ -6,8 +6,7 @@ one message of a step each way. Noise is drawn for the whole layer on every rank
 
 from torch import Tensor, nn
 
-from anabranch.comm.abilities import offstage
-from anabranch.comm.base import Communicator
+from anabranch.comm.base import Communicator, offstage
 from anabranch.models.parallel.layout import UNITS, WORD, Exchange, Layout, evenly, given_to
 from anabranch.models.parallel.pieces import Piece, Pieces
 from anabranch.models.rbm import RBM

@@ -12,8 +12,7 @@ from typing import Self, cast
 import torch
 from torch import Tensor
 
-from anabranch.comm.base import Communicator, Op, Request, Window
-from anabranch.comm.requests import Done
+from anabranch.comm.base import Communicator, Done, Op, Request, Window
 from anabranch.comm.wrappers import Around
 from anabranch.errors import PeerLost, ReceiveTimeout, Unsupported, flag
 

@@ -1,6 +1,5 @@
 """Clusters that do not exist: their description, and what work and messages take on them."""
 
-from anabranch.simulation.cluster.compute import Load, augmentation_seconds, slowdown, step_seconds, update_seconds
 from anabranch.simulation.cluster.description import (
     AugmentationSpeed,
     Cluster,
@@ -14,7 +13,17 @@ from anabranch.simulation.cluster.description import (
 )
 from anabranch.simulation.cluster.network import NetworkCosts
 from anabranch.simulation.cluster.toml import load_cluster, to_toml
-from anabranch.simulation.cluster.workers import Pace, Placement, fates, losses
+from anabranch.simulation.cluster.workers import (
+    Load,
+    Pace,
+    Placement,
+    augmentation_seconds,
+    fates,
+    losses,
+    slowdown,
+    step_seconds,
+    update_seconds,
+)
 
 __all__ = [
     "AugmentationSpeed",

@@ -6,8 +6,7 @@ from dataclasses import replace
 import torch
 from torch import Tensor
 
-from anabranch.comm.abilities import over_parts
-from anabranch.comm.base import Communicator, Request
+from anabranch.comm.base import Communicator, Request, over_parts
 from anabranch.errors import PeerLost
 from anabranch.optim.batch import GRADIENT, POINT, OneTensor, Terms
 from anabranch.strategies.batch.protocol import END, SAVE, BatchTag, Minimisation, ReportKind, WorkReport

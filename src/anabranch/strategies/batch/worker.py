@@ -4,8 +4,7 @@ from functools import cached_property
 
 import torch
 
-from anabranch.comm.base import Communicator, Request
-from anabranch.comm.requests import Every
+from anabranch.comm.base import Communicator, Every, Request
 from anabranch.seeding import derive_seed
 from anabranch.strategies.batch.protocol import BatchTag, Minimisation, OrderKind, ReportKind, WorkOrder, WorkReport
 from anabranch.strategies.parameter_server.messages import Final

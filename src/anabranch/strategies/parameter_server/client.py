@@ -13,9 +13,7 @@ from functools import partial
 import torch
 from torch import Tensor
 
-from anabranch.comm.abilities import offstage
-from anabranch.comm.base import Communicator, Request
-from anabranch.comm.requests import Every
+from anabranch.comm.base import Communicator, Every, Request, offstage
 from anabranch.objectives.factors import SufficientFactors
 from anabranch.strategies.parameter_server.encoder import Encoder, Mirror
 from anabranch.strategies.parameter_server.messages import Answer, Final, Kind, RequestHeader, Tag, packed

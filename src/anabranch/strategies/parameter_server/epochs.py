@@ -13,13 +13,12 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from anabranch.comm.abilities import offstage
-from anabranch.comm.base import Communicator
+from anabranch.comm.base import Communicator, offstage
 from anabranch.errors import PeerLost, flag
 from anabranch.strategies.monitor import Throughput
 from anabranch.strategies.parameter_server.messages import Tag
 from anabranch.strategies.parameter_server.quorum import LEFT_OUT, Quorum
-from anabranch.strategies.parameter_server.tracker import TaskTracker, Worker
+from anabranch.strategies.parameter_server.shard_server import TaskTracker, Worker
 from anabranch.strategies.parameter_server.transport import (
     FINISHED,
     SIGNALLED,

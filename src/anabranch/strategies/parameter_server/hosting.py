@@ -6,8 +6,7 @@ from typing import Any, Literal
 import torch
 from torch import Tensor
 
-from anabranch.comm.abilities import of_node
-from anabranch.comm.base import Communicator
+from anabranch.comm.base import Communicator, of_node
 from anabranch.comm.compression import NONE, codec
 from anabranch.errors import Unsupported, UsageError, flag
 from anabranch.strategies.parameter_server.onesided import check_one_sided

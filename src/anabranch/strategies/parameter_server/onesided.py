@@ -24,9 +24,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from anabranch.comm.abilities import virtual_time
-from anabranch.comm.base import Communicator, Feature, Request, Window
-from anabranch.comm.requests import Done, Every
+from anabranch.comm.base import Communicator, Done, Every, Feature, Request, Window, virtual_time
 from anabranch.errors import UsageError, flag
 from anabranch.objectives.factors import SufficientFactors
 from anabranch.strategies.parameter_server.partition import Partition

@@ -13,7 +13,7 @@ from typing import Any
 from anabranch.data.sharding import shard_length
 from anabranch.errors import UsageError, flag
 from anabranch.strategies.parameter_server.hosting import Hosting
-from anabranch.strategies.parameter_server.tracker import Worker
+from anabranch.strategies.parameter_server.shard_server import Worker
 from anabranch.strategies.parameter_server.transport import Transport
 from anabranch.strategies.shard import Shard
 from anabranch.strategies.task import Task

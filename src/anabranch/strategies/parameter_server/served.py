@@ -31,10 +31,8 @@ from anabranch.strategies.parameter_server.messages import Answer, EpochAnswer, 
 from anabranch.strategies.parameter_server.partition import Partition, partition
 from anabranch.strategies.parameter_server.plan import Plan, Work
 from anabranch.strategies.parameter_server.quorum import quorum_of
-from anabranch.strategies.parameter_server.replica import Replica
-from anabranch.strategies.parameter_server.shard_server import RequestHandler, ShardServer
-from anabranch.strategies.parameter_server.shared_replica import SharedReplica
-from anabranch.strategies.parameter_server.tracker import TaskTracker, Worker
+from anabranch.strategies.parameter_server.replica import Replica, SharedReplica
+from anabranch.strategies.parameter_server.shard_server import RequestHandler, ShardServer, TaskTracker, Worker
 from anabranch.strategies.parameter_server.transport import SIGNALLED, Traffic
 from anabranch.strategies.parameter_server.update import ShardStore
 from anabranch.strategies.task import Task

@@ -19,17 +19,16 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from anabranch.comm.base import Communicator, Request
+from anabranch.comm.base import Communicator, Every, Request
 from anabranch.comm.compression import Codec, codec, ready_for, room
 from anabranch.comm.compression.codec import Whole
-from anabranch.comm.requests import Every
 from anabranch.errors import PeerLost, ReceiveTimeout, UsageError, flag
 from anabranch.optim import Rule
 from anabranch.strategies.parameter_server.epochs import EpochTracker, Paces, Totals, without_workers
 from anabranch.strategies.parameter_server.hosting import Hosting
 from anabranch.strategies.parameter_server.messages import packed, unpack
 from anabranch.strategies.parameter_server.served import survivors
-from anabranch.strategies.parameter_server.tracker import Worker
+from anabranch.strategies.parameter_server.shard_server import Worker
 from anabranch.strategies.parameter_server.transport import SIGNALLED, WorkerTotals
 from anabranch.strategies.sending import check_undivided
 from anabranch.strategies.task import Task

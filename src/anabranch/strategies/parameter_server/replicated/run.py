@@ -31,7 +31,7 @@ from anabranch.strategies.parameter_server.served import (
     run_worker,
     summarize_traffic,
 )
-from anabranch.strategies.parameter_server.tracker import Worker
+from anabranch.strategies.parameter_server.shard_server import Worker
 from anabranch.strategies.parameter_server.transport import SIGNALLED
 from anabranch.strategies.task import Task
 from anabranch.types import Step

@@ -20,8 +20,7 @@ from anabranch.strategies.parameter_server.replicated.messages import (
     ServerKind,
 )
 from anabranch.strategies.parameter_server.replicated.replication import Replication
-from anabranch.strategies.parameter_server.shard_server import PushReports, RequestHandler
-from anabranch.strategies.parameter_server.tracker import TaskTracker, Worker
+from anabranch.strategies.parameter_server.shard_server import PushReports, RequestHandler, TaskTracker, Worker
 from anabranch.strategies.parameter_server.transport import SIGNALLED, TaskStatus, WorkerTotals
 from anabranch.strategies.parameter_server.update import Update
 
