@@ -17,11 +17,11 @@ needs_mpi = pytest.mark.skipif(find_mpirun() is None, reason="no mpirun")
 
 TWO_RANKS = """
 import torch
-from anabranch.comm import mapped, shared_reduce
+from anabranch.comm import mapped, reduce
 from anabranch.comm.mpi import MpiCommunicator, window
 
 comm = MpiCommunicator.world()
-shared_reduce._STRONGLY_ORDERED = False
+reduce._STRONGLY_ORDERED = False
 x = torch.ones(100_000)
 comm.allreduce(x)
 assert comm._shared.takes(x) and x.eq(2).all()
