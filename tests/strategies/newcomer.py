@@ -6,7 +6,6 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from anabranch.comm.base import Communicator
-from anabranch.experiments import cell
 from anabranch.optim import DEFAULT_RULE, Rule
 from anabranch.strategies import CATALOGUE, Task
 from anabranch.strategies.declaration import declaration_of, declared
@@ -46,13 +45,13 @@ class Tethered:
 
 entry = declaration_of(Tethered)
 assert entry is not None
-assert (
-    "anabranch.training.config.parallel" not in sys.modules
-)  # which makes the options, once, of what the catalogue has
+# That module builds the options from the catalogue, once, when it is imported.
+assert "anabranch.training.config.parallel" not in sys.modules
 CATALOGUE[entry.name] = entry
 
 from anabranch.cli import preloaded  # noqa: E402, F401 # for the runs of a comparison, which are forked
 from anabranch.cli.main import main  # noqa: E402
+from anabranch.experiments import cell  # noqa: E402
 
 cell.PRELOADED = __name__
 
