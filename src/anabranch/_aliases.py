@@ -3,7 +3,6 @@
 import importlib
 import sys
 from collections.abc import Sequence
-from importlib.abc import Loader, MetaPathFinder
 from importlib.machinery import ModuleSpec
 from types import ModuleType
 
@@ -52,7 +51,7 @@ ALIASES = {
 """Each former module, relative to `anabranch`, and the module that now has its names."""
 
 
-class _AliasImporter(MetaPathFinder, Loader):
+class _AliasImporter:  # not derived from `importlib.abc`, whose import would slow down every command
     """An importer that makes each former module forward attribute lookups to its successor."""
 
     def find_spec(
@@ -61,7 +60,10 @@ class _AliasImporter(MetaPathFinder, Loader):
         package, _, name = fullname.partition(".")
         if package != "anabranch" or name not in ALIASES:
             return None
-        return ModuleSpec(fullname, self, loader_state=ALIASES[name], is_package=True)
+        return ModuleSpec(fullname, self, loader_state=ALIASES[name], is_package=True)  # type: ignore[arg-type]
+
+    def create_module(self, _spec: ModuleSpec) -> None:
+        """Request the default module object."""
 
     def exec_module(self, module: ModuleType) -> None:
         # Sharing the successor's module object would share its `__path__`, and import its submodules a second time.
