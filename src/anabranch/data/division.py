@@ -14,7 +14,6 @@ from anabranch.data.encoding import Encoding, Words, described, encoded, fit_enc
 from anabranch.data.examples import Examples, IdType
 from anabranch.data.labels import check_classes, check_number, named, numbers
 from anabranch.data.lazy.lazy_dataset import Asked
-from anabranch.data.parts import Parts
 from anabranch.data.preparation import Preparation
 from anabranch.data.ranges import Kind
 from anabranch.data.scaling import Scale, Scaling, check_unscaled, fit, keep_ids
@@ -79,6 +78,25 @@ class Division:
             return replace(part, labels=scaling.done(self.targets.undone(part.labels) if self.targets else part.labels))
 
         return replace(self.each(scaled), targets=scaling)
+
+
+@dataclass(frozen=True, eq=False)
+class Parts(Division):
+    """A `Division` in the splits in which its source stores it, with the facts that `assemble` needs about the source.
+
+    Until it has passed through `divide`, it is unchecked, `classes` is 0 and `class_names` may be empty.
+
+    Attributes:
+        narrowed: Whether integers of a wider type were converted to bytes.
+        words: Categories of the text columns; None if there are neither text columns nor missing values.
+        regressed: Whether the labels are regression targets [n, outputs] that `divide` is to scale.
+        stored: Type of the features in their source, if `parts.alike` may have changed it.
+    """
+
+    narrowed: bool = False
+    words: Words | None = None
+    regressed: bool = False
+    stored: torch.dtype | None = None
 
 
 Pool = Callable[[Division, Scale], tuple[Division, Scaling]]
@@ -167,8 +185,10 @@ def divide(name: str, parts: Parts, config: DataConfig, known: Preparation | Non
     train = _subsampled(train, config.subsample, config.seed)
     if config.validation_fraction:
         train, validation = split(train, config.seed, config.validation_fraction, _VALIDATION_STREAM)
-    metadata = replace(parts.metadata, class_names=parts.metadata.class_names or numbers(0, classes))
-    division = Division(name, train, test, validation, classes, **vars(metadata))
+    class_names = parts.class_names or numbers(0, classes)
+    division: Division = replace(
+        parts, name=name, train=train, test=test, validation=validation, classes=classes, class_names=class_names
+    )
     if len(known.encoding) == train.width if known else config.categorical or parts.words is not None:
         division = _encode(division, parts.words or {}, known, categorical=config.categorical)
     if parts.regressed and train.labels is not None:
@@ -264,7 +284,7 @@ def _count_classes(parts: Parts, classes: int | None, name: str) -> int:
         if classes is not None:
             raise UsageError(f"{classes} classes were asked for, but {name} has no labels: leave classes out.")
         return 0
-    if names := parts.metadata.class_names:
+    if names := parts.class_names:
         if classes not in (None, len(names)):
             raise UsageError(f"{classes} classes were asked for, but {name} has {named(names)}.")
         return len(names)

@@ -1,13 +1,13 @@
 """Conversion of the arrays that a reader returns to tensors: features of one type, and labels numbered from 0."""
 
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 
 import numpy as np
 import torch
 
 from anabranch.data.config import DataConfig
-from anabranch.data.encoding import Words
+from anabranch.data.division import Parts
 from anabranch.data.examples import FLOAT32_LIMIT_BYTES, Examples
 from anabranch.data.formats.content import Content
 from anabranch.data.labels import is_regression, known, number, plain, weight_tensor
@@ -24,57 +24,6 @@ from anabranch.data.tensors import (
     target_tensor,
 )
 from anabranch.errors import DataError
-
-
-@dataclass(frozen=True, kw_only=True)
-class Metadata:
-    """Description of a source's examples. The public `Division` has the same fields.
-
-    Attributes:
-        image_shape: (height, width) in pixels if a row is a grayscale image.
-        shape: Shape of an example if it is an image; see `image_of`.
-        class_names: Names of the classes 0, 1, 2, …; empty if the indices are the names.
-        kind: Kind of examples, by which `scaling.fit` chooses a scaling.
-        notes: Messages about unused content and about decisions made for the user.
-        columns: Names of the features, if they have names.
-        label_column: Name of the label column, if it has one.
-    """
-
-    image_shape: ImageShape = None
-    shape: tuple[int, ...] | None = None
-    class_names: tuple[str, ...] = ()
-    kind: Kind = "given"
-    notes: tuple[str, ...] = ()
-    columns: tuple[str, ...] = ()
-    label_column: str = ""
-
-
-@dataclass(frozen=True, eq=False)
-class Parts:
-    """Unscaled examples, in the splits in which they were stored.
-
-    Attributes:
-        train: Training examples; all examples if the source has no test split.
-        test: Test examples, or None if the source has no test split.
-        metadata: Description of the examples.
-        narrowed: Whether integers of a wider type were converted to bytes.
-        words: Categories of the text columns; None if there are neither text columns nor missing values.
-        regressed: Whether the labels are regression targets [n, outputs] that are yet to be scaled.
-        stored: Type of the features in their source, if `alike` may have changed it.
-    """
-
-    train: Examples
-    test: Examples | None
-    metadata: Metadata
-    narrowed: bool = False
-    words: Words | None = None
-    regressed: bool = False
-    stored: torch.dtype | None = None
-
-    @property
-    def image_shape(self) -> ImageShape:
-        """Image size in pixels, for programs that call an entry of the public `SOURCES`."""
-        return self.metadata.image_shape
 
 
 def from_arrays(
@@ -97,12 +46,10 @@ def from_arrays(
         kind = np.result_type(y, y_test)  # whole numbers in one part alone are chance
         y, y_test = y.astype(kind, copy=False), y_test.astype(kind, copy=False)
     train, image_shape = _part(x, y, what, "", mapped, regression)
-    metadata = Metadata(image_shape=image_shape, shape=image_of(x))
     if x_test is None:
         _check_paired(y_test, what)
-        return Parts(train, None, metadata)
-    test, _ = _part(x_test, y_test, what, "test ", mapped, regression)
-    return Parts(train, test, metadata)
+    test = None if x_test is None else _part(x_test, y_test, what, "test ", mapped, regression)[0]
+    return Parts(what, train, test, validation=None, classes=0, image_shape=image_shape, shape=image_of(x))
 
 
 def _check_paired(y_test: Array | None, what: str) -> None:
@@ -146,11 +93,19 @@ def from_content(content: Content, what: str, config: DataConfig, *, keep_featur
             names = content.columns if config.behavior.use_column_names else ()
             kind = kind_of(train, pictures=content.images or content.x.ndim > 2, names=names)
         train, test = alike(train, test, kind, what)
-    metadata = replace(
-        parts.metadata, kind=kind, notes=content.notes, columns=content.columns, label_column=content.label_column
+    return replace(
+        parts,
+        train=train,
+        test=test,
+        kind=kind,
+        notes=content.notes,
+        columns=content.columns,
+        label_column=content.label_column,
+        narrowed=train.features.dtype == torch.uint8 and stored != torch.uint8,
+        words=content.words,
+        regressed=regressed,
+        stored=stored,
     )
-    narrowed = train.features.dtype == torch.uint8 != stored
-    return Parts(train, test, metadata, narrowed, content.words, regressed, stored)
 
 
 def _with_targets(content: Content, what: str, *, as_matrix: bool) -> Parts:
@@ -174,7 +129,7 @@ def _with_classes(content: Content, what: str, config: DataConfig, *, own_number
     class_indices = dict(zip(labels, numbered.parts, strict=True))
     train = replace(unlabeled.train, labels=class_indices.get(""))
     test = unlabeled.test and replace(unlabeled.test, labels=class_indices.get("test "))
-    return Parts(train, test, replace(unlabeled.metadata, class_names=numbered.names))
+    return replace(unlabeled, train=train, test=test, class_names=numbered.names)
 
 
 def as_stored(parts: Parts) -> Parts:
@@ -182,9 +137,7 @@ def as_stored(parts: Parts) -> Parts:
     if not parts.narrowed:
         return parts
     test = parts.test and _as_type(parts.test, torch.int16)
-    return replace(
-        parts, train=_as_type(parts.train, torch.int16), test=test, metadata=replace(parts.metadata, kind="given")
-    )
+    return replace(parts, train=_as_type(parts.train, torch.int16), test=test, kind="given")
 
 
 def _pairs(content: Content) -> tuple[tuple[Array | None, Array | None], tuple[Array | None, Array | None]]:

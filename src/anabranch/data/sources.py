@@ -11,7 +11,7 @@ import torch
 
 from anabranch.data.config import DataConfig
 from anabranch.data.dataset import Dataset
-from anabranch.data.division import Division, FindIds, assemble, divide
+from anabranch.data.division import Division, FindIds, Parts, assemble, divide
 from anabranch.data.downloads import coursera_digits, mnist_folder
 from anabranch.data.formats.arrays.stored import NO_MEMORY
 from anabranch.data.formats.catalogue import FORMATS, NAMED, content_of, ending
@@ -20,7 +20,7 @@ from anabranch.data.formats.pictures.idx import read_idx_folder
 from anabranch.data.labels import Problem
 from anabranch.data.legacy.arrays import SUFFIXES, read_legacy_arrays
 from anabranch.data.legacy.rules import TODAY, Rules, translate_rules
-from anabranch.data.parts import Parts, as_stored, from_arrays, from_content
+from anabranch.data.parts import as_stored, from_arrays, from_content
 from anabranch.data.preparation import Preparation
 from anabranch.data.scaling import Binary, Scale
 from anabranch.data.tensors import Array

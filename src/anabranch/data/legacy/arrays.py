@@ -10,8 +10,9 @@ import numpy as np
 import torch
 
 from anabranch.data.dataset import Dataset
+from anabranch.data.division import Parts
 from anabranch.data.examples import Examples
-from anabranch.data.parts import Parts, from_arrays
+from anabranch.data.parts import from_arrays
 from anabranch.data.preparation import Preparation
 from anabranch.data.scaling import Scaling, affine
 from anabranch.data.tensors import Array
@@ -72,7 +73,7 @@ def _counted_from_one(parts: Parts) -> Parts:
     names = tuple(map(str, range(1, max(int(label.max()) for label in labels) + 1)))
     train, test = (part and _lowered(part) for part in (parts.train, parts.test))
     assert train is not None  # for the type checker
-    return replace(parts, train=train, test=test, metadata=replace(parts.metadata, class_names=names))
+    return replace(parts, train=train, test=test, class_names=names)
 
 
 def _lowered(part: Examples) -> Examples:

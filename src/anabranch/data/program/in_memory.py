@@ -13,7 +13,7 @@ from torch.utils.data import Dataset as TorchDataset
 
 from anabranch.data.config import CURRENT, DataConfig
 from anabranch.data.dataset import Dataset
-from anabranch.data.division import FindIds, Pool, assemble
+from anabranch.data.division import FindIds, Parts, Pool, assemble
 from anabranch.data.examples import Examples
 from anabranch.data.formats.arrays.numpy_files import MAP_ABOVE_BYTES
 from anabranch.data.formats.content import Content, Header, Schema
@@ -23,7 +23,7 @@ from anabranch.data.lazy.lazy_dataset import Source as LazySource
 from anabranch.data.lazy.samples import Sample, array_of, sample_of, together
 from anabranch.data.lazy.torch_datasets import Items, Stream
 from anabranch.data.legacy.rules import TODAY, Rules, translate_rules
-from anabranch.data.parts import Parts, from_arrays, from_content
+from anabranch.data.parts import from_arrays, from_content
 from anabranch.data.preparation import Preparation
 from anabranch.data.program.frames import aligned, features_of, is_frame, is_table, table_content
 from anabranch.data.program.loader import taken_from
@@ -376,7 +376,7 @@ def _convert_arrays(content: Content, config: DataConfig) -> Parts:
     else:
         unnamed = replace(content, columns=())  # column names must not change how the arrays are scaled
         parts = from_content(unnamed, "the data", config, keep_features=own_module, own_numbers=own_module)
-    return replace(parts, metadata=replace(parts.metadata, columns=content.columns))
+    return replace(parts, columns=content.columns)
 
 
 def _as_column(x: Array) -> Array:
