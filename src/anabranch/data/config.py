@@ -60,7 +60,7 @@ _UNKNOWN_COLUMNS = Schema(encoding=None)
 
 @dataclass(frozen=True, kw_only=True)
 class DataConfig:
-    """Options that turn a source into a `Dataset`. Each public loading function builds one from its arguments.
+    """Options that turn a source into a `Dataset`. See `sources.build_config`.
 
     Attributes:
         labels: Column or array that holds the labels, if the names in the file do not identify it.

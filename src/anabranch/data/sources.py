@@ -2,9 +2,11 @@
 
 import importlib.util
 import os
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from dataclasses import fields, replace
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 import torch
@@ -73,23 +75,7 @@ def load(
         UsageError: the name is unknown, the path does not exist, or an option is wrong.
         DataError: the content is damaged or does not fit together, or its labels are years or keys.
     """
-    config = DataConfig(
-        labels=labels,
-        header=header,
-        schema=Schema(encoding=None, ignored=tuple(ignore), weights=sample_weight),
-        behavior=translate_rules(rules),
-        classes=classes,
-        problem=problem,
-        regression=regression,
-        seed=seed,
-        test_fraction=test_fraction,
-        validation_fraction=validation_fraction,
-        subsample=subsample,
-        categorical=categorical,
-        scale=scale,
-        binarise=binarise,
-        dtype=dtype,
-    )
+    config = build_config(locals())
     with in_memory(name_or_path):
         parts = read(name_or_path, config)
         return assemble(name_or_path, parts if narrow else as_stored(parts), config, find_ids=find_ids)
@@ -123,23 +109,23 @@ def load_unscaled(
     Raises:
         UsageError, DataError: as `load`; or there is a label that is none of `names`.
     """
+    config = build_config(locals())
     encoding = known.encoding if known else () if columns else None
-    config = DataConfig(
-        labels=labels,
-        header=header,
-        schema=Schema(tuple(columns), label_column, encoding, tuple(ignore), sample_weight),
-        behavior=translate_rules(rules),
-        classes=classes,
-        class_names=names,
-        problem=problem,
-        seed=seed,
-        test_fraction=test_fraction,
-        validation_fraction=validation_fraction,
-        subsample=subsample,
-        categorical=categorical,
-    )
+    schema = replace(config.schema, columns=tuple(columns), label_column=label_column, encoding=encoding)
+    config = replace(config, schema=schema, class_names=names)
     with in_memory(name_or_path):
         return divide(name_or_path, read(name_or_path, config), config, known)
+
+
+def build_config(arguments: Mapping[str, Any]) -> DataConfig:
+    """Build a `DataConfig` from the arguments of `load`, `load_unscaled` or `as_dataset`.
+
+    An argument sets the field of the same name. `ignore` and `sample_weight` become the schema, and `rules` becomes the
+    behavior. All other arguments are left to the caller.
+    """
+    options = {field.name: arguments[field.name] for field in fields(DataConfig) if field.name in arguments}
+    schema = Schema(encoding=None, ignored=tuple(arguments["ignore"]), weights=arguments["sample_weight"])
+    return DataConfig(**options, schema=schema, behavior=translate_rules(arguments["rules"]))
 
 
 @contextmanager

@@ -16,19 +16,19 @@ from anabranch.data.dataset import Dataset
 from anabranch.data.division import FindIds, Parts, Pool, assemble
 from anabranch.data.examples import Examples
 from anabranch.data.formats.arrays.numpy_files import MAP_ABOVE_BYTES
-from anabranch.data.formats.content import Content, Header, Schema
+from anabranch.data.formats.content import Content, Header
 from anabranch.data.labels import Problem, is_regression, weight_tensor
 from anabranch.data.lazy.lazy_dataset import Columns, Unread, asked_once, standing_for
 from anabranch.data.lazy.lazy_dataset import Source as LazySource
 from anabranch.data.lazy.samples import Sample, array_of, sample_of, together
 from anabranch.data.lazy.torch_datasets import Items, Stream
-from anabranch.data.legacy.rules import TODAY, Rules, translate_rules
+from anabranch.data.legacy.rules import TODAY, Rules
 from anabranch.data.parts import from_arrays, from_content
 from anabranch.data.preparation import Preparation
 from anabranch.data.program.frames import aligned, features_of, is_frame, is_table, table_content
 from anabranch.data.program.loader import taken_from
 from anabranch.data.scaling import Binary, Scale, Scaling, keep_ids
-from anabranch.data.sources import read
+from anabranch.data.sources import build_config, read
 from anabranch.data.tensors import Array
 from anabranch.errors import DataError, UsageError, flag
 
@@ -254,22 +254,7 @@ def as_dataset(
         UsageError: what cannot be data, or does not go together.
         DataError: their content does not fit together.
     """
-    config = DataConfig(
-        labels=labels,
-        header=header,
-        schema=Schema(encoding=None, ignored=tuple(ignore), weights=sample_weight),
-        behavior=translate_rules(rules),
-        problem=problem,
-        regression=regression,
-        own_module=own_module,
-        seed=seed,
-        test_fraction=test_fraction,
-        subsample=subsample,
-        categorical=categorical,
-        scale=scale,
-        binarise=binarise,
-        dtype=dtype,
-    )
+    config = build_config(locals())
     build = partial(_build_dataset, weights=weights, pool=pool, find_ids=find_ids)
     if is_table(data, config.schema):
         return build("the table", _convert_table(data, test, config), config), None

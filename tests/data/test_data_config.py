@@ -1,0 +1,24 @@
+"""The arguments of the public loading functions reach their `DataConfig`."""
+
+import inspect
+from collections.abc import Callable
+from dataclasses import fields
+
+import pytest
+
+from anabranch.data import as_dataset, load, load_unscaled
+from anabranch.data.config import DataConfig
+
+
+@pytest.mark.parametrize(
+    ("function", "used_directly"),
+    [
+        (load, {"name_or_path", "narrow", "find_ids"}),
+        (load_unscaled, {"name_or_path", "names", "columns", "label_column", "known"}),
+        (as_dataset, {"data", "test", "anew", "length", "as_pictures", "pool", "weights", "find_ids"}),
+    ],
+)
+def test_every_option_has_a_field_of_the_same_name(function: Callable[..., object], used_directly: set[str]) -> None:
+    """`build_config` matches by name, so renaming a field would silently drop its option."""
+    unmatched = set(inspect.signature(function).parameters) - {field.name for field in fields(DataConfig)}
+    assert unmatched == used_directly | {"ignore", "sample_weight", "rules"}
