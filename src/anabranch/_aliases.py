@@ -19,6 +19,7 @@ ALIASES = {
     "comm.ledger": "anabranch.comm.costs",
     "comparison": "anabranch.experiments.comparison",
     "comparison.result": "anabranch.experiments.comparison.result",
+    "data.checks": "anabranch.data.dataset",
     "data.dealing": "anabranch.data.sharding",
     "data.origin": "anabranch.data.tensors",
     "evaluation": "anabranch.objectives.evaluation",

@@ -4,7 +4,7 @@ from collections.abc import Callable
 import pytest
 import torch
 
-from anabranch.data import Dataset, Examples, check_unit_interval, checks
+from anabranch.data import Dataset, Examples, check_unit_interval
 from anabranch.errors import AnabranchError, DataError, UsageError
 
 X = torch.rand(6, 4, generator=torch.Generator().manual_seed(0))
@@ -128,8 +128,8 @@ def test_unit_interval(value: float, extremes: str) -> None:
 
 
 def test_unit_interval_reads_a_bounded_part_of_mapped_data(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(checks, "CHUNK_ROWS", 1)
-    monkeypatch.setattr(checks, "_MAPPED_CHUNKS", 3)
+    monkeypatch.setattr("anabranch.data.dataset.CHUNK_ROWS", 1)
+    monkeypatch.setattr("anabranch.data.dataset._MAPPED_CHUNKS", 3)
     for row in range(7):
         x = torch.zeros(7, 1)
         x[row] = 2

@@ -15,11 +15,11 @@ from torch import Tensor, nn
 
 from anabranch.api.loading import Trained, learnt, pictures_of, read_trained
 from anabranch.data import Examples, Preparation
+from anabranch.data.dataset import check_taken
 from anabranch.data.encoding import Column, encoded
 from anabranch.data.examples import check_finite
 from anabranch.data.formats.content import Content, Schema
-from anabranch.data.new_rows import in_parts
-from anabranch.data.pictures import check_taken
+from anabranch.data.sources import in_parts
 from anabranch.data.tensors import Array, Origin, feature_tensor, image_of
 from anabranch.errors import UsageError, speaking_python
 from anabranch.models import DBN

@@ -22,7 +22,7 @@ from anabranch.api.selection import (
 )
 from anabranch.cli.finished import alone, check_spared, use_threads
 from anabranch.data import Scale, check_unit_interval
-from anabranch.data.pictures import check_taken
+from anabranch.data.dataset import check_taken
 from anabranch.errors import UsageError
 from anabranch.models import DBN
 from anabranch.objectives.evaluation.classification import Judgement, judge

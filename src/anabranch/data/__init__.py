@@ -4,8 +4,7 @@
 `Examples`. `shard` and `epoch_batches` are pure functions that say who trains on what, in which order.
 """
 
-from anabranch.data.checks import check_unit_interval
-from anabranch.data.dataset import Dataset
+from anabranch.data.dataset import Dataset, check_unit_interval
 from anabranch.data.division import Division, watched
 from anabranch.data.examples import Examples, in_memory
 from anabranch.data.formats.catalogue import FORMATS

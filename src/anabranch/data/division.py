@@ -7,9 +7,8 @@ from functools import partial
 import torch
 from torch import Tensor
 
-from anabranch.data.checks import check_part
 from anabranch.data.config import DataConfig
-from anabranch.data.dataset import Dataset
+from anabranch.data.dataset import Dataset, check_part
 from anabranch.data.encoding import Encoding, Words, described, encoded, fit_encoding
 from anabranch.data.examples import Examples, IdType
 from anabranch.data.labels import check_classes, check_number, named, numbers

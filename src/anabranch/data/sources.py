@@ -1,4 +1,4 @@
-"""The catalogue of named data sets, the file formats, and `load`, which reads either."""
+"""Reading of named data sets, files and folders: whole for training, and in chunks for prediction."""
 
 import importlib.util
 import os
@@ -16,17 +16,20 @@ from anabranch.data.dataset import Dataset
 from anabranch.data.division import Division, FindIds, Parts, assemble, divide
 from anabranch.data.downloads import coursera_digits, mnist_folder
 from anabranch.data.formats.arrays.stored import NO_MEMORY
-from anabranch.data.formats.catalogue import FORMATS, NAMED, content_of, ending
+from anabranch.data.formats.catalogue import FORMATS, NAMED, OF_TEXT, content_of, ending
 from anabranch.data.formats.content import Content, Header, Schema
+from anabranch.data.formats.pictures.files import is_picture
 from anabranch.data.formats.pictures.idx import read_idx_folder
 from anabranch.data.labels import Problem
+from anabranch.data.lazy.samples import array_of
 from anabranch.data.legacy.arrays import SUFFIXES, read_legacy_arrays
 from anabranch.data.legacy.rules import TODAY, Rules, translate_rules
 from anabranch.data.parts import as_stored, from_arrays, from_content
 from anabranch.data.preparation import Preparation
+from anabranch.data.program.frames import frame_content, is_frame
 from anabranch.data.scaling import Binary, Scale
-from anabranch.data.tensors import Array
-from anabranch.errors import UsageError, flag, unknown_name
+from anabranch.data.tensors import Array, Origin
+from anabranch.errors import DataError, UsageError, flag, unknown_name
 from anabranch.utils.formatting import quoted
 from anabranch.utils.notices import notice
 from anabranch.utils.torch_modes import with_default_modes
@@ -232,3 +235,63 @@ SOURCES: dict[str, Callable[[], Parts]] = {
     "mnist": lambda: _named(read_idx_folder(mnist_folder()), "mnist"),
     "coursera-digits": lambda: _named(coursera_digits(), "coursera-digits"),
 }
+
+
+# Rows for prediction are read in chunks, so that text tables and memory-mapped arrays need not fit in memory.
+
+_CHUNK_VALUES = 1 << 22
+
+
+def in_parts(rows: Any, labels: str | None, schema: Schema, header: Header | None) -> Iterator[Content]:
+    """All `rows`, each with its origin; those of a test part come last."""
+    wholes = (
+        _read_rows(os.fspath(rows), labels, schema, header)
+        if isinstance(rows, str | os.PathLike)
+        else [_convert_rows(rows, schema)]
+    )
+    count = 0
+    for whole in wholes:
+        for x, y, origin in ((whole.x, whole.y, whole.origin), (whole.x_test, whole.y_test, whole.origin_test)):
+            if x is None or not x.size:
+                continue
+            origin, step = origin or Origin("index", count + np.arange(len(x))), max(1, _CHUNK_VALUES // x[0].size)
+            y = None if y is None or y.size != len(x) else y.reshape(-1)
+            for part in (slice(start, start + step) for start in range(0, len(x), step)):
+                here = replace(origin, places=origin.places[part])
+                yield replace(whole, x=x[part], y=None if y is None else y[part], origin=here)
+            count += len(x)
+    if not count:
+        raise DataError("there are no rows to predict: give some.")
+
+
+def _read_rows(name: str, labels: str | None, schema: Schema, header: Header | None) -> Iterator[Content]:
+    if name in SOURCES:
+        parts = SOURCES[name]()
+        for part in filter(None, (parts.train, parts.test)):
+            yield Content(part.features.numpy(), None if part.labels is None else part.labels.numpy())
+    elif ending(path := existing(name)) in OF_TEXT and path.is_file():
+        from anabranch.data.formats.tables.delimited import read_in_parts  # imports pandas
+
+        yield from read_in_parts(path, labels, schema, header)
+    elif is_picture(path):
+        from anabranch.data.formats.pictures.decode import read_pictures
+
+        x, notes = read_pictures([path], path.parent)
+        yield Content(x, origin=Origin("file", np.array([name])), notes=tuple(notes))
+    else:
+        yield content_of(path, labels if ending(path) in NAMED else None, schema)
+
+
+def _convert_rows(rows: Any, schema: Schema) -> Content:
+    records = isinstance(rows, list) and any(isinstance(row, Mapping) for row in rows[:1])
+    try:
+        if not is_frame(rows) and (schema.encoding or records or isinstance(rows, Mapping)):
+            import pandas as pd
+
+            single = isinstance(rows, Mapping) and not any(map(np.ndim, rows.values()))
+            rows = pd.DataFrame([rows] if single else rows)
+        elif not is_frame(rows) and (rows := array_of(rows)).ndim < 2 and schema.width != 1:
+            raise ValueError(f"their shape is {list(rows.shape)}")
+    except (TypeError, ValueError) as error:
+        raise UsageError(f"these are no rows ({error}): give an array [n, …], a data frame or a path.") from error
+    return frame_content(rows, None, schema) if is_frame(rows) else Content(rows)

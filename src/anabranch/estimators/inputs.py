@@ -12,8 +12,8 @@ from scipy.sparse import issparse
 from torch import Tensor, nn
 
 from anabranch.data import Examples
+from anabranch.data.dataset import check_channels_first
 from anabranch.data.magnitude import tell_large_inputs
-from anabranch.data.pictures import check_channels_first
 from anabranch.data.ranges import is_square
 from anabranch.errors import UsageError
 from anabranch.kernels import Array

@@ -10,8 +10,8 @@ from torch import nn
 
 from anabranch.data import Dataset
 from anabranch.data.config import CURRENT, Behavior
+from anabranch.data.dataset import check_channels_first, check_taken, shape_of_pictures
 from anabranch.data.encoding import Encoding
-from anabranch.data.pictures import check_channels_first, check_taken, shape_of_pictures
 from anabranch.data.ranges import is_square
 from anabranch.errors import UsageError, flag
 from anabranch.models import DBN, Activation, mlp

@@ -13,11 +13,10 @@ import torch
 from torch import Tensor
 
 from anabranch.data.augmentation.description import Augmentation
-from anabranch.data.dataset import Dataset
+from anabranch.data.dataset import Dataset, check_channels_first, shape_of_pictures
 from anabranch.data.examples import CHUNK_ROWS, Examples
 from anabranch.data.lazy.lazy_dataset import Asked
 from anabranch.data.lazy.torch_datasets import seeds_of
-from anabranch.data.pictures import check_channels_first, shape_of_pictures
 from anabranch.data.scaling import check_unscaled
 from anabranch.data.tensors import Array
 from anabranch.errors import UsageError, flag
