@@ -36,7 +36,7 @@ from anabranch.optim import DEFAULT_RULE, Rule
 from anabranch.simulation.cluster import Cluster, load_cluster
 from anabranch.strategies import Strategy
 from anabranch.strategies.catalogue import UserStrategy, check_is_strategy, inspect_strategy
-from anabranch.strategies.declaration import capabilities_of
+from anabranch.strategies.declaration import capabilities_of, rule_of
 from anabranch.training.config.model import PROGRAM, ModelDescription
 from anabranch.training.config.phase import PhaseOptions
 from anabranch.training.config.schema import Config, grouped
@@ -336,11 +336,11 @@ def describe_strategy(strategy: StrategyLike, options: Mapping[str, Any]) -> dic
             f"{type(strategy).__name__}(Rule('sgd', learning_rate=0.1)), or give the class."
         )
     check_is_strategy(strategy, type(strategy).__name__)
-    rule, capabilities = getattr(strategy, "rule", None), capabilities_of(strategy)
+    rule, capabilities = rule_of(strategy), capabilities_of(strategy)
     recorded: dict[str, Any] = {"strategy": f"{PROGRAM}{_format_strategy(strategy, rule)}"}
     if capabilities.hosted and (hosting := capabilities.hosting):
         recorded |= {"server": str(hosting), "copies": hosting.copies}
-    return recorded | _rule_options(rule) if isinstance(rule, Rule) else recorded
+    return recorded | _rule_options(rule) if rule else recorded
 
 
 def _format_strategy(strategy: object, rule: object) -> str:

@@ -1,7 +1,6 @@
 """`anabranch compare`: several strategies on one network and one data set, on equal terms."""
 
 from collections.abc import Sequence
-from functools import partial
 from pathlib import Path
 
 from rich.console import Console
@@ -52,5 +51,5 @@ def _show(study: Study, folder: Path, console: Console) -> None:
         say(console, note)
     say(console, f"results in {folder}:")
     say(console, "  comparison.md, comparison.json, curves.png, cells/")
-    write_page(folder, partial(say, console))
+    write_page(folder)
     say(console, answer(study.places, study.target, study.equal_seconds))

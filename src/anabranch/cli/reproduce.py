@@ -3,7 +3,6 @@
 import dataclasses
 import shlex
 from collections.abc import Sequence
-from functools import partial
 from itertools import compress
 from pathlib import Path
 from typing import Annotated
@@ -191,7 +190,7 @@ def _show(findings: Findings, folder: Path, console: Console) -> None:
 def _name_files(findings: Findings, folder: Path, console: Console) -> None:
     pictures = ", ".join(f"{picture.name}.png" for picture in findings.pictures)
     say(console, f"  results.md, results.json, {pictures}".rstrip(", "))
-    write_page(folder, partial(say, console))
+    write_page(folder)
 
 
 def _for_terminal(table: Comparison) -> Table:

@@ -2,7 +2,6 @@
 
 import argparse
 from collections.abc import Callable, Sequence
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -36,7 +35,7 @@ from anabranch.training.config.checks import check_before_launch
 from anabranch.training.config.schema import Config
 from anabranch.training.listing import format_result
 from anabranch.training.run import ResolvedRun
-from anabranch.training.run_directory import RunDirectory, default_run_path
+from anabranch.training.run_directory import RunDirectory, SweepDirectory, default_run_path
 from anabranch.utils.formatting import counted, digits, seconds_text, visible
 from anabranch.utils.launch_info import started_ranks
 from anabranch.utils.output import say
@@ -68,8 +67,9 @@ def main(arguments: Sequence[str]) -> int:
     check_before_launch(checked)
     folder = Path(checked.run.out or default_run_path(checked))
     RunDirectory(folder).check_no_run()
-    results = ("--cluster", options.cluster, "cluster.toml"), ("--config", options.config, "options.toml")
-    check_unread(folder, "simulation.json", *results)
+    files = SweepDirectory(folder)
+    results = ("--cluster", options.cluster, files.cluster.name), ("--config", options.config, files.options.name)
+    check_unread(folder, files.conditions.name, *results)
     traced = traced_count(counts, options.trace)
     sweep = Sweep(folder, cluster, options.tasks_per_node, options.target_error, options.timing_only)
     stages = sweep.prepare(checked, counts)
@@ -81,8 +81,8 @@ def main(arguments: Sequence[str]) -> int:
 def _run_with_progress(sweep: Sweep, stages: Sequence[tuple[ResolvedRun, Stage]], traced: int) -> list[Row]:
     """Run the sweep and print the time that is left. If it is interrupted, print the finished runs."""
     rows: list[Row] = []
-    started = {run.workers for run, _ in stages if sweep.get_run_directory(run.workers).path.exists()}
-    finished = {workers for workers in started if sweep.get_run_directory(workers).simulation.exists()}
+    started = {run.workers for run, _ in stages if sweep.directory.get_run(run.workers).path.exists()}
+    finished = {workers for workers in started if sweep.directory.get_run(workers).simulation.exists()}
     pace = Pace(len(stages) - len(finished), logger.info)
     try:
         for row, (run, _) in zip(sweep.run(stages, traced), stages, strict=True):
@@ -137,11 +137,11 @@ def _conclude(rows: Sequence[Row], options: SimulateArguments, cluster: Cluster,
             say(console, f"{counted(row['workers'], 'worker')}: {remark}")
     say(console, f"results in {folder}:")
     say(console, f"  sweep.json, {'sweep.png, ' * wanted()}cluster.toml")
-    if (folder / "trace.json").exists():
+    if SweepDirectory(folder).trace.exists():
         say(console, "  timeline.png, trace.json (open it in ui.perfetto.dev)")
     if not options.timing_only:
         say(console, "  and a run's folder for each number of workers")
-    write_page(folder, partial(say, console))
+    write_page(folder)
     for line in answer(rows, options.target_error):
         say(console, line)
 

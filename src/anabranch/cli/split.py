@@ -1,7 +1,6 @@
 """`anabranch split`: what a network gains by being shared out to several ranks of a cluster."""
 
 from collections.abc import Sequence
-from functools import partial
 from pathlib import Path
 
 import tyro
@@ -63,5 +62,5 @@ def main(arguments: Sequence[str]) -> int:
         write_results(Path(options.out), options, job, found, choice)
         say(console, f"results in {options.out}:")
         say(console, f"  {SHARES}, {'parts.png, timeline.png, ' * wanted()}trace.json")
-        write_page(Path(options.out), partial(say, console))
+        write_page(Path(options.out))
     return 0

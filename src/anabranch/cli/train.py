@@ -3,47 +3,36 @@
 import shlex
 from collections.abc import Sequence
 from contextlib import nullcontext
-from functools import partial
 from pathlib import Path
 from typing import Any
 
-from anabranch.comm.base import Communicator
-from anabranch.comm.processes import PROCESSES, processes
-from anabranch.errors import AnabranchError, Interrupted, UsageError
+from anabranch.comm.processes import PROCESSES
+from anabranch.errors import UsageError
 from anabranch.experiments.output import write_page
 from anabranch.experiments.report.wanted import wanted
 from anabranch.simulation.auto_split import for_ranks, is_open, shared_out
 from anabranch.simulation.planner import agreed, decisions
 from anabranch.strategies.catalogue import find
-from anabranch.strategies.parameter_server.meeting import by_first
-from anabranch.training.backend import make_backend
-from anabranch.training.callbacks.progress import Display, Standby, make_display
 from anabranch.training.config.arguments import TrainArguments, as_config, parse
-from anabranch.training.config.schema import Config
 from anabranch.training.launch import (
-    adding_resume_command,
     check_restarts,
     find_run_to_resume,
-    leave_without_failed_ranks,
-    load_and_resolve,
     make_launcher,
     run_with_restarts,
+    train_in_this_process,
     use_current_processes,
     warn_of_unused_processes,
 )
 from anabranch.training.resume import load_run_config, resume_config
 from anabranch.training.run_directory import RunDirectory
-from anabranch.training.setup import open_run_directory, set_up
 from anabranch.training.summary import answer, sentences
-from anabranch.training.trainer import Trainer, survives_failures
-from anabranch.training.world import own_cores, with_world
-from anabranch.utils.launch import Report
+from anabranch.training.world import with_world
 from anabranch.utils.launch_info import (
     own_rank,
     refuse_torchrun,
 )
 from anabranch.utils.notices import notice
-from anabranch.utils.status import printing_status
+from anabranch.utils.status import logger
 from anabranch.utils.watchdog import watched
 
 SURVIVING_RESTARTS = 3  # for deaths that the others cannot outlive: at the start, or on another MPI
@@ -128,51 +117,20 @@ def main(arguments: Sequence[str]) -> int:
     if config.parallel.survive and config.parallel.world not in PROCESSES:
         notice("--survive has no effect in one process.")
     with watched() if config.parallel.survive and config.parallel.world in PROCESSES else nullcontext():
-        return _run(config, resume=options.resume is not None, overwrite=options.overwrite, undecided=undecided)
-
-
-def _run(config: Config, *, resume: bool, overwrite: bool, undecided: bool) -> int:
-    """Train in this process: all ranks, or one of many."""
-    world = config.parallel.world
-    comm = processes(world).join(config.layout.processes) if world in PROCESSES else None
-    leads = comm is None or comm.rank == 0
-    display: Display = make_display() if leads else Standby()
-    run, folder = set_up(
-        agreed(config, comm) if comm and undecided else config,
-        comm,
-        partial(load_and_resolve, cores=own_cores(comm), resume=resume),
-        partial(open_run_directory, resume=resume, overwrite=overwrite),
-        AnabranchError,  # what is not foreseen ends all ranks in `main`, which says where it happened
-    )
-    if resume and (finished := folder.read_summary()):
-        return _report(folder, finished, display) if leads else 0
-    charted = wanted() and comm is None and run.model.layered and run.span == 1  # ranks would wait for the test
-    try:
-        with adding_resume_command(folder), printing_status(display.say):
-            summary = Trainer(run, make_backend(comm), folder, display, test_each_epoch=charted).train()
-    except Interrupted as error:
-        if comm:
-            error.agreed = not comm.failed()  # with dead ranks nobody can end by itself: MPI would wait for them
-        raise
-    if comm and survives_failures(run.config, comm):
-        _end_with_the_living(comm, folder)
-    code = _report(folder, summary, display) if summary else 0
-    if comm and run.servers and comm.size == run.ranks:
-        leave_without_failed_ranks(comm, run)
-    return code
-
-
-def _end_with_the_living(comm: Communicator, folder: RunDirectory) -> None:
-    """Report, and leave without MPI's own end, which would wait for whoever has died until then. Does not return."""
-    by_first(comm, lambda: _report(folder, folder.read_summary() or {}, make_display()))
-    Report(0).tell()
-    processes("mpi").leave()
-
-
-def _report(folder: RunDirectory, summary: dict[str, Any], display: Display) -> int:
-    for line in sentences(summary, folder):
-        display.say(line)
-    write_page(folder.path, display.say)
-    if last := answer(summary):
-        display.say(last)
+        train_in_this_process(
+            config,
+            _print_results,
+            resume=options.resume is not None,
+            overwrite=options.overwrite,
+            test_each_epoch=wanted(),
+            agree=agreed if undecided else None,
+        )
     return 0
+
+
+def _print_results(folder: RunDirectory, summary: dict[str, Any]) -> None:
+    for line in sentences(summary, folder):
+        logger.info(line)
+    write_page(folder.path)
+    if last := answer(summary):
+        logger.info(last)

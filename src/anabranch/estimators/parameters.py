@@ -21,7 +21,7 @@ from anabranch.objectives import Precision
 from anabranch.optim import Rule, RuleName, Schedule
 from anabranch.strategies import CATALOGUE, Strategy
 from anabranch.strategies.catalogue import name_of
-from anabranch.strategies.declaration import capabilities_of
+from anabranch.strategies.declaration import capabilities_of, rule_of
 from anabranch.training.config.phase import PhaseOptions
 from anabranch.training.config.schema import Steps, TrainingOptions
 from anabranch.utils.fields import Usual
@@ -119,8 +119,8 @@ def strategy_name(strategy: Any) -> str:
 def with_rule(strategy: Strategy, change: Callable[[Rule], Rule]) -> Strategy:
     """`strategy` with another update rule, if it has one."""
     made: Any = strategy
-    rule = getattr(made, "rule", None)
-    if isinstance(rule, Rule) and is_dataclass(made) and change(rule) != rule:
+    rule = rule_of(made)
+    if rule and is_dataclass(made) and change(rule) != rule:
         made = replace(cast(Any, made), rule=change(rule))
     return cast(Strategy, made)
 
@@ -134,12 +134,12 @@ def chosen(strategy: Any, named: Strategy) -> Strategy:
         return named
     if capabilities_of(strategy).served:
         raise UsageError("ranks that serve are for `anabranch train`: leave hosting out of the strategy.")
-    rule = getattr(strategy, "rule", None)
-    if isinstance(rule, Rule) and is_dataclass(strategy):
+    rule = rule_of(strategy)
+    if rule and is_dataclass(strategy):
         if rule not in [f.default for f in fields(strategy) if f.name == "rule"]:
             name = type(strategy).__name__
             raise UsageError(f"the update rule comes from the estimator's parameters: leave it out of {name}(…).")
-        result = replace(cast(Any, strategy), rule=getattr(named, "rule", rule))
+        result = replace(cast(Any, strategy), rule=rule_of(named) or rule)
     return cast(Strategy, result)
 
 

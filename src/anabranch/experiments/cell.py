@@ -21,7 +21,7 @@ from anabranch.experiments.failure import FAILURE_FILE, has_failed_with
 from anabranch.experiments.report.wanted import PAGES
 from anabranch.objectives import Precision
 from anabranch.training.resume import load_run_config
-from anabranch.training.run_directory import RunDirectory, read_json, unreadable_error
+from anabranch.training.run_directory import RunDirectory, SweepDirectory, read_json, unreadable_error
 from anabranch.utils.files import make_folder, write_json
 
 # A process for each cell, forked from one that has imported everything: it begins in milliseconds, not in seconds.
@@ -257,7 +257,7 @@ def start(cell: Cell, folder: Path, more: Sequence[str] = ()) -> CellProcess:
 def is_held(cell: Cell, folder: Path) -> bool:
     """Return whether another process is training in a run of `cell`."""
     path = folder / cell.name / "run"
-    return any(run.is_locked() for run in (RunDirectory(path), *RunDirectory.find_in_sweep(path)))
+    return any(run.is_locked() for run in (RunDirectory(path), *SweepDirectory(path).find_runs()))
 
 
 def conclude(cell: Cell, folder: Path, code: int, said: str, seconds: float, others: float = 0.0) -> Outcome:
@@ -312,9 +312,10 @@ def _read_outcome(path: Path, seconds: float) -> Outcome:
         return Outcome(seconds, summary=summary, epochs=epochs, test_examples=_count_test_examples([run]))
     if (shares := read_json(path / "shares.json", _RERUN)) is not None:
         return Outcome(seconds, rows=shares["ranks"])
-    if (rows := read_json(path / "sweep.json", _RERUN)) is None:
-        raise unreadable_error(path / "sweep.json", _RERUN)
-    runs = RunDirectory.find_in_sweep(path)
+    sweep = SweepDirectory(path)
+    if (rows := read_json(sweep.results, _RERUN)) is None:
+        raise unreadable_error(sweep.results, _RERUN)
+    runs = sweep.find_runs()
     epochs = {run.path.name.removeprefix("workers-"): run.read_epochs() for run in runs}
     return Outcome(seconds, rows=rows, epochs=epochs, test_examples=_count_test_examples(runs))
 

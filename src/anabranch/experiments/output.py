@@ -1,6 +1,6 @@
 """What a command ends with: tables in the terminal, and a page."""
 
-from collections.abc import Callable, Container, Iterable
+from collections.abc import Container, Iterable
 from pathlib import Path
 from typing import Any
 
@@ -11,12 +11,13 @@ from rich.text import Text
 from anabranch.errors import AnabranchError
 from anabranch.experiments.report.wanted import wanted
 from anabranch.utils.formatting import quoted, visible
+from anabranch.utils.status import logger
 
 
-def write_page(folder: Path, say: Callable[[str], None]) -> None:
-    """Write `report.html` into `folder` and say so; nothing where pages are not wanted.
+def write_page(folder: Path) -> None:
+    """Write `report.html` into `folder`, unless reports are turned off, and log its name.
 
-    What fails is said and no more: the results, which may have taken days, are there.
+    A failure is logged and not raised, because the results are already saved.
     """
     if not wanted():
         return
@@ -25,11 +26,11 @@ def write_page(folder: Path, say: Callable[[str], None]) -> None:
     try:
         draw(folder)
     except AnabranchError as error:
-        say(f"  no {PAGE}: {error}")
+        logger.info(f"  no {PAGE}: {error}")
     except Exception as error:  # a bug of ours must not make a failure of a run that has ended well
-        say(f"  no {PAGE}: unforeseen {type(error).__name__}; see it with  anabranch report {quoted(folder)}")
+        logger.info(f"  no {PAGE}: unforeseen {type(error).__name__}; see it with  anabranch report {quoted(folder)}")
     else:
-        say(f"  {PAGE} (open it in a browser)")
+        logger.info(f"  {PAGE} (open it in a browser)")
 
 
 def text_table(heads: Iterable[str], rows: Iterable[Iterable[str]], left: Container[str], **look: Any) -> Table:

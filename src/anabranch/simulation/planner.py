@@ -29,7 +29,7 @@ from anabranch.simulation.cluster.network import sharing_cards
 from anabranch.simulation.cluster.workers import fitting
 from anabranch.simulation.loads import load_of
 from anabranch.simulation.replica import Sharing, copies, outline, step_time
-from anabranch.training.config.checks import check_ranges
+from anabranch.training.config.checks import check_minimums
 from anabranch.training.config.schema import Config, ParallelOptions
 from anabranch.training.roofline import of_layers
 from anabranch.utils.formatting import counted, memory_text, seconds_text
@@ -390,7 +390,7 @@ def _check(config: Config) -> None:
     """Refuse what the price would not be that of."""
     p, t, usual, auto = config.parallel, config.training, ParallelOptions(), f"{flag('split')} auto"
     number = f"or give {flag('split')} a number"
-    check_ranges(config)
+    check_minimums(config)
     if p.strategy != _STRATEGY:
         raise UsageError(
             f"{auto} counts with gradients that are averaged at every step, and {flag('strategy')} is {p.strategy}: "

@@ -11,7 +11,7 @@ import tomli_w
 
 from anabranch.comm.costs import Ledger
 from anabranch.data import Dataset
-from anabranch.errors import CheckpointError, Interrupted, PeerLost, UsageError, flag
+from anabranch.errors import Interrupted, PeerLost, UsageError, flag
 from anabranch.simulation.cluster import Cluster, to_toml
 from anabranch.simulation.cluster.toml import is_kept
 from anabranch.simulation.pictures import draw_timeline
@@ -32,7 +32,7 @@ from anabranch.training.data import load_data
 from anabranch.training.resolve import resolve
 from anabranch.training.resume import check_same_settings, find_changed_settings, inherit_settings, load_run_config
 from anabranch.training.run import ResolvedRun
-from anabranch.training.run_directory import RunDirectory, read_json
+from anabranch.training.run_directory import RunDirectory, SweepDirectory, read_json
 from anabranch.training.setup import open_run_directory
 from anabranch.training.trainer import Trainer
 from anabranch.utils.cores import cores
@@ -73,14 +73,14 @@ def learn(run: ResolvedRun, stage: Stage, folder: Path, *, traced: bool, target:
         Interrupted: a signal came; a checkpoint was written.
         AnabranchError: as `Trainer.train`; but not when a rank is lost, which is a result.
     """
-    display, result, resume = make_display(), folder / "simulation.json", RunDirectory(folder).config.exists()
+    display, resume = make_display(), RunDirectory(folder).config.exists()
     run = run.written_to(folder)
     place = open_run_directory(run, resume=resume)
     if resume:
         check_same_settings(place, run.config)
-    if result.exists():
+    if finished := place.read_simulation():
         logger.info(f"{counted(stage.workers, 'simulated worker')}: finished before")
-        return SweepResult(_saved(result), None)
+        return SweepResult(finished, None)
     start = load_world(place.checkpoints) if resume else []
     if start and traced:
         logger.info("no time line: this run goes on, and what was before is not known")
@@ -98,23 +98,13 @@ def learn(run: ResolvedRun, stage: Stage, folder: Path, *, traced: bool, target:
         raise Interrupted(error.exit_code - 128, f"{where}: {again}") from error
     if target is not None:
         row["seconds_to_target"] = seconds_to_target(place.steps, target)
-    write_json(result, row)
+    write_json(place.simulation, row)
     return SweepResult(row, backend.ledger if traced else None)
 
 
 def _broken_off(lost: PeerLost, ledger: Ledger) -> str:
     at = max(account.clock for account in ledger.accounts())
     return f"{lost.who} was lost at {at:.6g} s"
-
-
-def _saved(path: Path) -> Row:
-    try:
-        row: Row = json.loads(path.read_text(encoding="utf-8"))
-    except (OSError, ValueError) as error:
-        raise CheckpointError(
-            f"{path} cannot be read: delete its folder to run that number of workers anew."
-        ) from error
-    return row
 
 
 @dataclass(frozen=True)
@@ -135,13 +125,14 @@ class Sweep:
     target_error: float | None
     timing_only: bool
 
-    def get_run_directory(self, workers: int) -> RunDirectory:
-        """Return the directory of the run with this number of workers."""
-        return RunDirectory(self.folder / f"workers-{workers}")
+    @property
+    def directory(self) -> SweepDirectory:
+        """The files in the output folder."""
+        return SweepDirectory(self.folder)
 
     def prepare(self, config: Config, counts: Sequence[int]) -> list[tuple[ResolvedRun, Stage]]:
         """Resolve a run for each worker count, so that none is refused hours later, and set up the folder."""
-        started = RunDirectory.find_in_sweep(self.folder)
+        started = self.directory.find_runs()
         if started:
             stored = load_run_config(started[0])
             config = inherit_settings(config, stored, ["rules", "dtype"])
@@ -156,7 +147,7 @@ class Sweep:
             self._check_same_conditions(config)
         self._write_conditions(config)
         if self.timing_only:  # it starts from scratch, and an earlier timeline may belong to other options
-            for name in ("trace.json", "timeline.png", "timeline.svg"):
+            for name in (self.directory.trace.name, "timeline.png", "timeline.svg"):
                 (self.folder / name).unlink(missing_ok=True)
         return stages
 
@@ -172,10 +163,10 @@ class Sweep:
             if self.timing_only:
                 result = time_alone(run, stage, traced=run.workers == traced)
             else:
-                path = self.get_run_directory(run.workers).path
+                path = self.directory.get_run(run.workers).path
                 result = learn(run, stage, path, traced=run.workers == traced, target=self.target_error)
             rows.append(result.row)
-            write_json(self.folder / "sweep.json", relative(rows))
+            write_json(self.directory.results, relative(rows))
             yield result.row
             if result.ledger:
                 self._write_timeline(result.ledger, stage)
@@ -202,10 +193,10 @@ class Sweep:
                 "give the same, or another --out."
             )
 
-        path = self.folder / "cluster.toml"
+        path = self.directory.cluster
         if not (path.exists() and is_kept(self.cluster, path, augmented=config.data.augment is not None)):
             raise other_conditions(path)
-        path = self.folder / "simulation.json"
+        path = self.directory.conditions
         stored = read_json(path, f"begin anew in another folder, or delete {self.folder}.", keys=())
         if stored is None or find_changed_settings(stored, self._own_settings):
             raise other_conditions(path)
@@ -220,17 +211,16 @@ class Sweep:
         return {"tasks_per_node": self.tasks_per_node, "target_error": self.target_error}
 
     def _write_conditions(self, config: Config) -> None:
-        write_text(self.folder / "cluster.toml", to_toml(self.cluster))
-        write_text(self.folder / "simulation.json", json.dumps(self._own_settings | _get_timing_settings(config)))
-        # For the report: a timing-only sweep has no run directories to read these from.
-        write_text(self.folder / "options.toml", tomli_w.dumps(tables(config)))
-        if not (self.folder / "environment.json").exists():
-            write_json(self.folder / "environment.json", environment())
+        write_text(self.directory.cluster, to_toml(self.cluster))
+        write_text(self.directory.conditions, json.dumps(self._own_settings | _get_timing_settings(config)))
+        write_text(self.directory.options, tomli_w.dumps(tables(config)))
+        if not self.directory.environment.exists():
+            write_json(self.directory.environment, environment())
 
     def _write_timeline(self, ledger: Ledger, stage: Stage) -> None:
         placement, cluster = stage.placement, stage.cluster.name
         title = f"{counted(stage.workers, 'worker')} on {counted(placement.nodes_used, 'node')} of {cluster}"
-        write_trace(self.folder / "trace.json", ledger.spans, stage.ranks, placement.node, cluster, ledger.cut)
+        write_trace(self.directory.trace, ledger.spans, stage.ranks, placement.node, cluster, ledger.cut)
         draw_timeline(ledger.spans, stage.ranks, title, self.folder / "timeline", ledger.cut)
 
 

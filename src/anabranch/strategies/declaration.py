@@ -180,6 +180,12 @@ def declared_flags(kind: Any) -> dict[str, str]:
     return {one.flag: one.name for one in options_of(kind) if one.flag is not None} if declares else {}
 
 
+def rule_of(strategy: object) -> Rule | None:
+    """Return the update rule of a strategy object, or None if it has none."""
+    rule = getattr(strategy, "rule", None)
+    return rule if isinstance(rule, Rule) else None
+
+
 def hosting_of(strategy: Any) -> Hosting | None:
     """Return the `hosting` of a strategy object, or its default for a class. None if there is none."""
     hosting = getattr(strategy, "hosting", None)

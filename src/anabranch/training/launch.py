@@ -6,10 +6,14 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 from anabranch.comm.base import Communicator
 from anabranch.comm.processes import PROCESSES, processes
-from anabranch.errors import Interrupted, PeerLost, RunLost, UsageError
+from anabranch.errors import AnabranchError, Interrupted, PeerLost, RunLost, UsageError
+from anabranch.strategies.parameter_server.meeting import by_first
+from anabranch.training.backend import make_backend
+from anabranch.training.callbacks.progress import Display, Standby, make_display
 from anabranch.training.config.arguments import TrainArguments
 from anabranch.training.config.schema import Config
 from anabranch.training.data import check_noted, load_data
@@ -18,6 +22,9 @@ from anabranch.training.resolve import resolve
 from anabranch.training.resume import check_data_exists, check_same_workers
 from anabranch.training.run import ResolvedRun, living
 from anabranch.training.run_directory import RunDirectory, list_checkpoints
+from anabranch.training.setup import open_run_directory, set_up
+from anabranch.training.trainer import Trainer, survives_failures
+from anabranch.training.world import own_cores
 from anabranch.utils.formatting import quoted
 from anabranch.utils.launch import Report, has_mpirun, run_local, run_mpirun
 from anabranch.utils.launch_info import (
@@ -31,6 +38,7 @@ from anabranch.utils.launch_info import (
     torch_ranks,
 )
 from anabranch.utils.notices import notice
+from anabranch.utils.status import printing_status
 
 
 def make_launcher(config: Config) -> Callable[[Sequence[str]], int] | None:
@@ -134,6 +142,63 @@ def use_current_processes(config: Config, arguments: Sequence[str]) -> Config:
         config = config.changed(processes=None)
     moved = started or ("--processes" in said and (alone or config.parallel.processes == 1 or not has_mpirun()))
     return config.changed(world="auto") if moved and "--world" not in said and config.layout.ranks > 1 else config
+
+
+def train_in_this_process(
+    config: Config,
+    report: Callable[[RunDirectory, dict[str, Any]], None],
+    *,
+    resume: bool,
+    overwrite: bool,
+    test_each_epoch: bool,
+    agree: Callable[[Config, Communicator], Config] | None = None,
+) -> None:
+    """Train the ranks of this process, after joining the other processes if there are any.
+
+    Args:
+        config: The settings, with the backend decided.
+        report: Logs the results, given the run directory and the summary. It is called on one rank.
+        resume: Whether to resume the run in `config`'s directory.
+        overwrite: Whether to replace a run that is already there.
+        test_each_epoch: Whether to measure the test error after each epoch, if no other rank has to wait for it.
+        agree: Makes settings that each process has chosen by itself the same on all. Collective.
+    """
+    world = config.parallel.world
+    comm = processes(world).join(config.layout.processes) if world in PROCESSES else None
+    is_leader = comm is None or comm.rank == 0
+    display: Display = make_display() if is_leader else Standby()
+    run, folder = set_up(
+        agree(config, comm) if comm and agree else config,
+        comm,
+        partial(load_and_resolve, cores=own_cores(comm), resume=resume),
+        partial(open_run_directory, resume=resume, overwrite=overwrite),
+        AnabranchError,  # any other exception aborts all ranks, with its location
+    )
+
+    def report_on(display: Display, summary: dict[str, Any]) -> None:
+        with printing_status(display.say):
+            report(folder, summary)
+
+    if resume and (finished := folder.read_summary()):
+        if is_leader:
+            report_on(display, finished)
+        return
+    test_each_epoch = test_each_epoch and comm is None and run.model.layered and run.span == 1
+    try:
+        with adding_resume_command(folder), printing_status(display.say):
+            summary = Trainer(run, make_backend(comm), folder, display, test_each_epoch=test_each_epoch).train()
+    except Interrupted as error:
+        if comm:
+            error.agreed = not comm.failed()  # MPI_Finalize would wait for failed ranks
+        raise
+    if comm and survives_failures(run.config, comm):
+        by_first(comm, lambda: report_on(make_display(), folder.read_summary() or {}))
+        Report(0).tell()
+        processes("mpi").leave()  # exits without MPI_Finalize, which would wait for failed ranks
+    if summary:
+        report_on(display, summary)
+    if comm and run.servers and comm.size == run.ranks:
+        leave_without_failed_ranks(comm, run)
 
 
 def load_and_resolve(config: Config, cores: int, *, resume: bool) -> ResolvedRun:

@@ -10,7 +10,7 @@ from typing import Any, Literal
 
 from anabranch.errors import CheckpointError, StorageError
 from anabranch.training.measure import DOUBT
-from anabranch.training.run_directory import RunDirectory, list_checkpoints, read_json, read_toml
+from anabranch.training.run_directory import RunDirectory, SweepDirectory, list_checkpoints, read_json, read_toml
 
 State = Literal["finished", "stopped", "running", "damaged"]
 LIKELIHOOD_PREFIX = "LL"
@@ -41,11 +41,12 @@ def find_entries(folder: Path) -> Iterator[Entry]:
     """Yield the runs and experiments in and below `folder`, without following links."""
     for parent, folders, files in os.walk(folder):
         path = Path(parent)
+        sweep = SweepDirectory(path)
         folders[:] = sorted(name for name in folders if not name.startswith("."))
         if (run := RunDirectory(path)).is_run():
             yield describe_run(run)
-        elif {"simulation.json", "cluster.toml"} <= {*files}:
-            yield _describe_experiment(path, "sweep", "sweep.json")
+        elif {sweep.conditions.name, sweep.cluster.name} <= {*files}:
+            yield _describe_experiment(path, "sweep", sweep.results.name)
             folders[:] = [name for name in folders if not name.startswith("workers-")]
         elif "cells" in folders and (any(path.glob("cells/*/result.json")) or find_member_runs(path)):
             if "terms.json" in files:
@@ -91,7 +92,7 @@ def _describe_experiment(path: Path, kind: str, results_name: str) -> Entry:
         return Entry(path, "damaged", description)
     if not runs:  # a timing-only sweep
         with suppress(*READ_ERRORS):
-            description = (*_describe_config(read_toml(path / "options.toml"), 0)[:2], kind)
+            description = (*_describe_config(read_toml(SweepDirectory(path).options), 0)[:2], kind)
     seconds = sum(run.seconds or 0 for run in runs) or None
     return Entry(path, "finished" if complete else "stopped", description, "", seconds)
 

@@ -30,7 +30,7 @@ from anabranch.objectives.numerics import FLOAT32
 from anabranch.training import plans
 from anabranch.training.build import fitting_model, outlined
 from anabranch.training.callbacks.trackers import check_tensorboard, check_tracker
-from anabranch.training.config.checks import check_ranges, check_settled
+from anabranch.training.config.checks import check_minimums, check_settled
 from anabranch.training.config.defaults import TRIAL, tell_idle
 from anabranch.training.config.phase import PhaseOptions
 from anabranch.training.config.schema import Config
@@ -59,7 +59,7 @@ def resolve(config: Config, dataset: Dataset, cores: int, parts: UserObjects = N
         cores: The number of cores available to this process.
         parts: The objects that a program passed beside the options.
     """
-    check_ranges(config)
+    check_minimums(config)
     config = with_device(config)
     config, dataset, outline = _fit_model_to_data(config, dataset, parts)
     dataset = _apply_weights(config, dataset, outline, parts)

@@ -1,4 +1,4 @@
-"""The files of one training run: their names, how they are read and written, and the lock that guards them.
+"""The files of a training run or a sweep: their names, how they are read and written, and the lock of a run.
 
     config.toml          all settings, resolved; also the file that is locked during training
     environment.json     versions, machine and commit
@@ -23,7 +23,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Self
+from typing import TYPE_CHECKING, Any
 
 import tomli_w
 
@@ -125,11 +125,6 @@ class RunDirectory:
         files = (self.config, self.steps, self.summary, self.model, self.environment, self.data, self.cluster)
         return (*files, self.events, self.checkpoints, self.evaluation, self.pictures, self.report, self.simulation)
 
-    @classmethod
-    def find_in_sweep(cls, sweep: Path) -> list[Self]:
-        """Return the runs that a sweep over worker counts has started, sorted by name."""
-        return [run for path in sorted(sweep.glob("workers-*")) if (run := cls(path)).config.is_file()]
-
     def is_run(self) -> bool:
         """Return whether the directory holds a run. A `config.toml` alone could belong to any program."""
         return sum(os.access(path, os.F_OK) for path in (self.config, self.environment, self.steps)) >= 2
@@ -164,6 +159,11 @@ class RunDirectory:
         remedy = "delete it to compute it anew."
         summary: dict[str, Any] | None = read_json(self.summary, remedy, keys=("tasks", "test_error", "seconds"))
         return summary
+
+    def read_simulation(self) -> dict[str, Any] | None:
+        """Return the run's row in its sweep, or None if the simulation has not finished."""
+        row: dict[str, Any] | None = read_json(self.simulation, "delete its folder to run it again.", keys=())
+        return row
 
     def read_data_note(self) -> "Note | None":
         """Return the fingerprint and preprocessing of the data, or None if the run has not stored them."""
@@ -311,6 +311,51 @@ class RunDirectory:
         """Return whether a process is training here."""
         with self.try_shared_lock() as acquired:
             return acquired is False
+
+
+@dataclass(frozen=True)
+class SweepDirectory:
+    """The directory of a sweep over worker counts: its results and settings, and a run directory for each count."""
+
+    path: Path
+
+    @property
+    def results(self) -> Path:
+        """One row for each worker count that has finished."""
+        return self.path / "sweep.json"
+
+    @property
+    def conditions(self) -> Path:
+        """Settings that affect virtual time and must not change on resuming."""
+        return self.path / "simulation.json"
+
+    @property
+    def options(self) -> Path:
+        """The training options. A timing-only sweep has no run directories to read them from."""
+        return self.path / "options.toml"
+
+    @property
+    def cluster(self) -> Path:
+        """The description of the simulated cluster."""
+        return RunDirectory(self.path).cluster
+
+    @property
+    def environment(self) -> Path:
+        """Versions, machine and commit."""
+        return RunDirectory(self.path).environment
+
+    @property
+    def trace(self) -> Path:
+        """The timeline of one run, in Perfetto's format."""
+        return self.path / "trace.json"
+
+    def get_run(self, workers: int) -> RunDirectory:
+        """Return the directory of the run with this number of workers."""
+        return RunDirectory(self.path / f"workers-{workers}")
+
+    def find_runs(self) -> list[RunDirectory]:
+        """Return the runs that have started, sorted by name."""
+        return [run for path in sorted(self.path.glob("workers-*")) if (run := RunDirectory(path)).config.is_file()]
 
 
 def default_run_path(config: "Config") -> Path:

@@ -29,7 +29,7 @@ from anabranch.models.state import ModuleState
 from anabranch.objectives.sharing import share_state
 from anabranch.optim import DEFAULT_RULE
 from anabranch.strategies import Allreduce, PostLocal, Strategy, catalogue
-from anabranch.strategies.declaration import SIGNED_RULE, capabilities_of
+from anabranch.strategies.declaration import SIGNED_RULE, capabilities_of, rule_of
 from anabranch.training.config.schema import World
 from anabranch.training.world import check_started, found_ranks, joins_nobody
 from anabranch.utils.launch_info import on_its_own
@@ -115,11 +115,7 @@ def _chosen(strategy: str | Strategy, options: Mapping[str, Any], steps_per_epoc
         if unknown := sorted(options.keys() - takes.keys()):
             raise UsageError(f"{strategy} has no option {unknown[0]}: it has {', '.join(takes)}.")
         strategy = catalogue.strategy(strategy, DEFAULT_RULE, options)
-    elif (
-        options
-        or isinstance(strategy, type)
-        or getattr(strategy, "rule", DEFAULT_RULE) not in (DEFAULT_RULE, SIGNED_RULE)
-    ):
+    elif options or isinstance(strategy, type) or rule_of(strategy) not in (None, DEFAULT_RULE, SIGNED_RULE):
         raise UsageError("give a strategy object its options, but no rule, which is your optimizer: DiLoCo(every=100).")
     capabilities = capabilities_of(strategy)
     if capabilities.controls_steps or not capabilities.self_contained:

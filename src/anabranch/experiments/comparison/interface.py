@@ -29,7 +29,7 @@ from anabranch.training.config.arguments import parse
 from anabranch.training.config.schema import GROUP_OF, Config
 from anabranch.utils.files import make_folder, replacing
 from anabranch.utils.output import say
-from anabranch.utils.status import printing_status
+from anabranch.utils.status import logger, printing_status
 from anabranch.utils.torch_modes import with_default_modes
 
 STEM = "given-data"
@@ -169,8 +169,9 @@ def compare(
         again = f"stopped; finished runs are kept: go on by the same call with out={str(folder)!r}."
         error.args = (again if resumes else spell(error.in_python()),)
         raise
-    tell(f"results in {folder}")
-    write_page(folder, tell)
+    with printing_status(tell):
+        logger.info(f"results in {folder}")
+        write_page(folder)
     return of_study(study, folder)
 
 

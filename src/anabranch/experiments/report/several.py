@@ -11,7 +11,7 @@ from anabranch.experiments.report.page import Chart, Page, Section, Table, Tile
 from anabranch.experiments.report.records import Run, held_out, read_run
 from anabranch.experiments.report.sections import staleness_charts, written
 from anabranch.experiments.report.simulation import is_simulation
-from anabranch.training.run_directory import RunDirectory
+from anabranch.training.run_directory import RunDirectory, SweepDirectory
 from anabranch.utils.charts import Axis, Series, format_value
 from anabranch.utils.formatting import counted, seconds_text
 
@@ -22,7 +22,7 @@ def read_runs(folders: Sequence[Path]) -> list[Run]:
     """The runs in `folders`; a simulation's are all of its own."""
     found: list[Path] = []
     for folder in dict.fromkeys(folder.resolve() for folder in folders):
-        inner = [run.path for run in RunDirectory.find_in_sweep(folder)]
+        inner = [run.path for run in SweepDirectory(folder).find_runs()]
         if RunDirectory(folder).is_run():
             found.append(folder)
         elif is_simulation(folder) and inner:

@@ -14,7 +14,7 @@ from anabranch.experiments.report.records import Json, Run, held_out, read_run
 from anabranch.experiments.report.sections import pairs, setup_section, staleness_charts
 from anabranch.simulation import charts
 from anabranch.simulation.sweep import FINISHED, Row, base_workers, captions, place, relative
-from anabranch.training.run_directory import RunDirectory, read_json, read_toml
+from anabranch.training.run_directory import SweepDirectory, read_json, read_toml
 from anabranch.utils.charts import format_value
 from anabranch.utils.formatting import counted, digits, seconds_text
 
@@ -46,25 +46,26 @@ class Sweep:
 
 def is_simulation(folder: Path) -> bool:
     """Whether there is a simulation in `folder`."""
-    return (folder / "sweep.json").is_file()
+    return SweepDirectory(folder).results.is_file()
 
 
 def read_sweep(folder: Path) -> Sweep:
     """Read the simulation in `folder`."""
-    rows = relative(sorted(read_json(folder / "sweep.json"), key=lambda row: int(row["workers"])))
+    directory = SweepDirectory(folder)
+    rows = relative(sorted(read_json(directory.results), key=lambda row: int(row["workers"])))
     runs = runs_of(folder)
-    config = runs[0].config if runs else read_toml(folder / "options.toml")
+    config = runs[0].config if runs else read_toml(directory.options)
     own = {"workers", "out"}  # what differs from run to run
     shared = {group: {k: v for k, v in options.items() if k not in own} for group, options in config.items()}
-    kept = read_json(folder / "simulation.json") or {}
-    environment = read_json(folder / "environment.json") or next((run.environment for run in runs), None)
-    cluster = read_toml(folder / "cluster.toml")
+    kept = read_json(directory.conditions) or {}
+    environment = read_json(directory.environment) or next((run.environment for run in runs), None)
+    cluster = read_toml(directory.cluster)
     return Sweep(folder, rows, runs, shared, cluster, kept.get("target_error"), environment)
 
 
 def runs_of(folder: Path) -> list[Run]:
     """The runs of a simulation, the least number of workers first."""
-    paths = {int(run.path.name.removeprefix("workers-")): run.path for run in RunDirectory.find_in_sweep(folder)}
+    paths = {int(run.path.name.removeprefix("workers-")): run.path for run in SweepDirectory(folder).find_runs()}
     return [read_run(paths[workers], counted(workers, "worker"), steps=False) for workers in sorted(paths)]
 
 

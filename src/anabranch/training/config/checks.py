@@ -38,7 +38,7 @@ MOST_THREADS = 1024  # with several thousand, thread creation fails and the proc
 
 def check_before_launch(config: Config) -> None:
     """Reject the errors that do not depend on the data, so that they are reported before any rank is started."""
-    check_ranges(config)
+    check_minimums(config)
     if config.data.target and config.data.labels:
         raise UsageError(f"{flag('target')} and {flag('labels')} both name what is predicted: leave one out.")
     _check_data_servers(config)
@@ -87,7 +87,7 @@ def check_pretraining(config: Config) -> None:
     _check_needs(config, "denoising", "contrastive")
 
 
-def check_ranges(config: Config) -> None:
+def check_minimums(config: Config) -> None:
     """Reject values below their declared minimum, and too many threads."""
     for name, option in TERMS.items():
         value, least = config[name], option.range.least

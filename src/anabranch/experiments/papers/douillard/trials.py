@@ -23,6 +23,7 @@ from anabranch.simulation.cost_wrappers import Charged, Uncomputed
 from anabranch.simulation.timing import Lengths
 from anabranch.strategies import FixedEpochs, Shard, Task, strategy
 from anabranch.strategies.declaration import capabilities_of
+from anabranch.training.run_directory import SweepDirectory
 from anabranch.utils.files import make_folder, write_json
 
 BYTES = 256
@@ -211,4 +212,4 @@ if __name__ == "__main__":
     trials: dict[str, Callable[..., Row | list[Row]]] = {"hours": hours, "goodput": goodput, "loss": loss}
     found = trials[function](**json.loads(arguments))
     make_folder(Path(out))
-    write_json(Path(out, "sweep.json"), found if isinstance(found, list) else [found])
+    write_json(SweepDirectory(Path(out)).results, found if isinstance(found, list) else [found])
