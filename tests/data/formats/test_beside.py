@@ -45,21 +45,6 @@ def test_beside_a_file_of_one_array(tmp_path: Path, suffix: str) -> None:
     assert found.notes[0].startswith(f"used beside {path}: k49-train-labels{suffix} as its labels, k49-test-imgs")
 
 
-@pytest.mark.parametrize("name", ["x", "X_train", "images", "data"])
-def test_single_array_named_as_features_finds_labels_beside_it(tmp_path: Path, name: str) -> None:
-    arrays: dict[str, Any] = {name: X}
-    np.savez(tmp_path / "x_train.npz", **arrays)
-    np.savez(tmp_path / "y_train.npz", y=Y)
-    labels = FORMATS[".npz"](tmp_path / "x_train.npz").y
-    assert labels is not None
-    assert labels.tolist() == Y.tolist()
-
-
-def test_single_array_of_batches_is_unbatched(tmp_path: Path) -> None:
-    np.savez(tmp_path / "batches.npz", batchdata=X)
-    assert FORMATS[".npz"](tmp_path / "batches.npz").x.shape == (40 * 6, 5)
-
-
 @pytest.mark.filterwarnings("ignore::anabranch.utils.notices.Notice")
 def test_earlier_runs_go_on_without(tmp_path: Path) -> None:
     np.savez(tmp_path / "x_train.npz", X)

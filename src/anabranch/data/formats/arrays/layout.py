@@ -146,14 +146,12 @@ def with_others(
 
 
 def _are_features(arrays: Arrays) -> bool:
-    """Return whether a file has a single array that is neither labels, batches nor a part of a model."""
+    """Whether there is one array, which is neither labels nor a part of a model."""
     if len(arrays) != 1:
         return False
     ((name, only),) = arrays.items()
     named = meaning(name)
-    if named is not None and (named.role != "x" or named.word.startswith("batch")):  # `_read` has to join batches
-        return False
-    return only.wide and not never_guessed(name)
+    return only.wide and not never_guessed(name) and (named is None or named.role == "x" != named.word[:5] == "batch")
 
 
 def _lone(opened: Callable[[Path], Arrays]) -> Header:
