@@ -17,7 +17,6 @@ from anabranch.data import Examples
 from anabranch.data.encoding import Column, Encoder
 from anabranch.data.formats.content import Content
 from anabranch.data.program.frames import is_frame
-from anabranch.data.progress import with_progress
 from anabranch.data.tensors import Array
 from anabranch.errors import UsageError, speaking_python, unknown_name
 from anabranch.models import DBN
@@ -26,6 +25,7 @@ from anabranch.objectives.evaluation.partition import RUNS, STEPS, LogPartition,
 from anabranch.training.config.schema import Config
 from anabranch.utils.global_state import exclusive
 from anabranch.utils.notices import Notice
+from anabranch.utils.status import with_progress
 from anabranch.utils.torch_modes import with_default_modes
 
 

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from anabranch.data.examples import CHUNK_ROWS, Examples
-from anabranch.data.progress import with_progress
+from anabranch.utils.status import with_progress
 
 Kind = Literal["given", "table", "pictures"]
 """What examples are: as a program gives them, rows of a table whose columns have ranges of their own, or pictures."""

@@ -1,4 +1,4 @@
-"""Status lines, such as what was read and who trains, sent through `logging`.
+"""Status lines, which are sent through `logging`, and progress bars for slow reading.
 
 A thread that shows progress prints its own status lines above the progress bars. Every other line goes to the logger
 `anabranch` at level INFO, so it appears only if the program has configured logging for that level.
@@ -6,8 +6,11 @@ A thread that shows progress prints its own status lines above the progress bars
 
 import logging
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager
+from typing import TypeVar
+
+from anabranch.utils.formatting import visible
 
 # By thread and not by context, because simulated ranks are greenlets of one thread.
 _printers: dict[int, Callable[[str], None] | None] = {}
@@ -68,3 +71,16 @@ def logging_after(seconds: float, get_message: Callable[[], str | None]) -> Iter
         yield
     finally:
         timer.cancel()
+
+
+T = TypeVar("T")
+
+_PATIENCE = 2.0  # seconds before anything is shown
+
+
+def with_progress(items: Iterable[T], total: int, what: str) -> Iterator[T]:
+    """Pass on `items`, of which there are `total`; where that takes more than two seconds, a bar says how far it is."""
+    from tqdm import tqdm  # here: it is rarely wanted, and takes its time to import
+
+    # disable=None: no bar where nobody looks, which is so for all ranks that mpirun starts.
+    yield from tqdm(items, desc=visible(what), total=total, delay=_PATIENCE, leave=False, disable=None)

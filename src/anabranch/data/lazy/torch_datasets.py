@@ -7,10 +7,10 @@ from typing import Any
 import numpy as np
 
 from anabranch.data.lazy.samples import Sample, check_alike, sample_of, together
-from anabranch.data.progress import with_progress
 from anabranch.data.tensors import Array
 from anabranch.errors import DataError, UsageError
 from anabranch.seeding import derive_seed, private_generators, seed_global_generators
+from anabranch.utils.status import with_progress
 
 _ITEMS_STREAM = int.from_bytes(b"items")
 _BLOCK = 64  # items that are read together where all are

@@ -23,7 +23,6 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from anabranch.data.examples import Rows
-from anabranch.data.progress import with_progress
 from anabranch.errors import UsageError
 from anabranch.kernels.units import sum_softplus
 from anabranch.models import DBN
@@ -32,6 +31,7 @@ from anabranch.models.rbm import RBM, bernoulli
 from anabranch.objectives.evaluation.measures import CHUNK
 from anabranch.seeding import generator
 from anabranch.utils.notices import notice
+from anabranch.utils.status import with_progress
 from anabranch.utils.torch_modes import with_default_modes
 
 RUNS, STEPS = 100, 10_000

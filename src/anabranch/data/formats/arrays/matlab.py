@@ -14,9 +14,9 @@ from anabranch.data.formats.arrays.choice import NO_LABELS, says_features
 from anabranch.data.formats.arrays.layout import content_of
 from anabranch.data.formats.arrays.stored import Arrays, Kind, Stored, header, of_matlab, reading, stored
 from anabranch.data.formats.content import Content
-from anabranch.data.progress import with_progress
 from anabranch.data.tensors import Array
 from anabranch.errors import UsageError
+from anabranch.utils.status import with_progress
 
 if TYPE_CHECKING:
     import h5py

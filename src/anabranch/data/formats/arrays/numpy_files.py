@@ -13,9 +13,9 @@ from anabranch.data.config import CURRENT, Behavior
 from anabranch.data.formats.arrays.layout import content_of, with_others
 from anabranch.data.formats.arrays.stored import Arrays, Stored, header, reading
 from anabranch.data.formats.content import Content
-from anabranch.data.progress import with_progress
 from anabranch.data.tensors import Array
 from anabranch.errors import DataError
+from anabranch.utils.status import with_progress
 
 MAP_ABOVE_BYTES = 256 << 20
 

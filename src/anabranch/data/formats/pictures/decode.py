@@ -14,12 +14,12 @@ import numpy as np
 from PIL import Image, ImageOps, UnidentifiedImageError
 
 from anabranch.data.config import CURRENT, Behavior
-from anabranch.data.progress import with_progress
 from anabranch.data.tensors import Array
 from anabranch.errors import AnabranchError, DataError, UsageError
 from anabranch.utils.cores import cores
 from anabranch.utils.formatting import quoted
 from anabranch.utils.global_state import exclusive
+from anabranch.utils.status import with_progress
 
 _THREADED_ABOVE = 20_000  # pixels of a picture; of smaller ones most is Python's work, which threads do not share
 _ORIENTATION, _SIDEWAYS = 0x0112, range(5, 9)  # how a camera was held, where that exchanges height and width

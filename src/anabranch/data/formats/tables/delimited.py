@@ -39,10 +39,10 @@ from anabranch.data.formats.tables.text import (
     uncompressed,
 )
 from anabranch.data.labels import places
-from anabranch.data.progress import with_progress
 from anabranch.data.tensors import Array, Origin
 from anabranch.errors import DataError
 from anabranch.utils.formatting import counted
+from anabranch.utils.status import with_progress
 
 _PIECE = 6 * BLOCK  # of text that is parsed at once: its numbers need eight bytes each until they are looked at
 _ROWS = 100  # at least, whatever their length: each column of each piece takes its time
