@@ -3,11 +3,13 @@
 They apply to pytest's process and to the warm Python. Tests that start a plain Python run without them.
 """
 
+import ctypes
 import functools
 import gc
 import importlib
 import inspect
 import os
+import sys
 from typing import Any
 
 from tyro import _docstrings
@@ -24,6 +26,7 @@ PRELOADED_MODULES = (
     "scipy.optimize",
     "torch._dynamo",
 )
+LARGE_LIBRARIES = frozenset({"llvmlite", "matplotlib", "numba", "pandas", "scipy", "sklearn", "sympy", "torch"})
 
 
 def collect_garbage_rarely() -> None:
@@ -34,6 +37,33 @@ def collect_garbage_rarely() -> None:
 def skip_fsync() -> None:
     """Do not wait for the disk, which takes most of the time of a tiny run. No test cuts the power."""
     os.fsync = lambda _file: None
+
+
+def schedule_as_batch() -> None:
+    """Keep a thread that wakes up from preempting the one that woke it. New threads and processes inherit this.
+
+    Gloo's polling thread spins on a lock that the preempted thread still holds, for the rest of its time slice.
+    """
+    os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
+
+
+def skip_library_teardown() -> None:
+    """Keep the exiting interpreter from freeing the large libraries, for which a forked process copies their memory.
+
+    Everything else ends as usual: the program's objects and Anabranch's are finalized, and so is MPI.
+    """
+    names = [name for name in sys.modules if name.partition(".")[0] in LARGE_LIBRARIES]
+    ctypes.pythonapi.Py_IncRef(ctypes.py_object([sys.modules.pop(name) for name in names]))
+
+
+def skip_static_destructors() -> None:
+    """Exit without the C++ destructors of the libraries loaded so far. Torch's unregister thousands of operators.
+
+    Exit handlers run in reverse order, so those of libraries that are loaded later still run.
+    """
+    libc = ctypes.CDLL(None)
+    if hasattr(libc, "on_exit"):  # only glibc has it
+        libc.on_exit(libc._exit, None)
 
 
 def cache_parsers() -> None:

@@ -6,5 +6,6 @@ import sys
 import shortcuts
 from warm_python import PROGRAM_IS
 
+shortcuts.schedule_as_batch()
 shortcuts.prepare_for_forking()
 sys.executable = os.environ[PROGRAM_IS]

@@ -71,7 +71,10 @@ def wait(place: str) -> dict[str, Any] | None:
     """Serve until standard input is closed; in a child: what it is to run."""
     import shortcuts
 
+    shortcuts.schedule_as_batch()
+    atexit.register(shortcuts.skip_library_teardown)  # before the libraries register theirs, so that it runs after them
     shortcuts.prepare_for_forking()
+    shortcuts.skip_static_destructors()
     server = socket.socket(socket.AF_UNIX)
     server.bind(place)
     server.listen(64)
