@@ -7,6 +7,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from anabranch.utils.formatting import quoted, visible
+from anabranch.utils.option_names import to_standard_name, to_standard_value
 
 _OPTION = re.compile("\0([a-z_]+)(?:=([^\0]*))?\0")  # as `flag` marks it: no path and no argument holds a zero byte
 _A_FOLDER = "resume"  # the option whose value is one in commands, and True in programs
@@ -17,6 +18,7 @@ def flag(name: str, value: object = None) -> str:
 
     `name` is that of `config.toml`: "batch_size". A `value` belongs to the option where programs give another one.
     """
+    name, value = to_standard_name(name), to_standard_value(name, value)
     return f"\0{name}\0" if value is None else f"\0{name}={value}\0"
 
 

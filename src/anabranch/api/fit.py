@@ -26,7 +26,9 @@ from anabranch.simulation.cluster import Cluster
 from anabranch.training.callbacks.base import Callback, Epoch, collect_callbacks
 from anabranch.training.config.model import PROGRAM
 from anabranch.training.config.schema import GROUP_OF, Arithmetic, BiasStart, Device, Kept, Steps, World
+from anabranch.utils.fields import to_stored_options
 from anabranch.utils.formatting import cell
+from anabranch.utils.option_names import to_stored_name
 from anabranch.utils.torch_modes import default_modes
 
 
@@ -39,9 +41,9 @@ def fit(
     strategy: StrategyLike = "averaging",
     every: int | None = None,
     workers: int = 1,
-    world: World = "auto",
+    backend: World | None = None,
     partitioned: bool = False,
-    deal: str = "shuffled",
+    partition: str | None = None,
     cluster: Cluster | str | Path | None = None,
     epochs: int = 20,
     batch_size: int | None = None,
@@ -51,7 +53,7 @@ def fit(
     schedule: Schedule | None = None,
     warm_up: int | None = None,
     clip_norm: float | None = None,
-    steps: Steps = "auto",
+    defaults: Steps | None = None,
     accumulate: int = 1,
     decay: Decay | None = None,
     weight_decay: float | None = None,
@@ -68,11 +70,11 @@ def fit(
     binarise: Binary | None = None,
     seed: int = 0,
     dtype: Arithmetic = "float32",
-    products: str = "auto",
+    matmul: str | None = None,
     device: Device = "cpu",
     threads: int | None = None,
-    split: int = 1,
-    cut: Cut = "units",
+    model_parallel: int | None = None,
+    parallelism: Literal["tensor", "pipeline", "hybrid"] | None = None,
     microbatches: int = 1,
     recompute: bool = False,
     patience: int | None = None,
@@ -100,6 +102,12 @@ def fit(
     progress: bool = True,
     on_epoch: Callable[[Epoch], object] | None = None,
     callbacks: Callback | Sequence[Callback] | None = None,
+    world: World = "auto",
+    deal: str = "shuffled",
+    steps: Steps = "auto",
+    products: str = "auto",
+    split: int = 1,
+    cut: Cut = "units",
 ) -> Fit:
     """Train `model` on `data`, spread over workers; with the same options, the bits of `anabranch train`.
 
@@ -132,10 +140,10 @@ def fit(
             with the rule that the following options describe.
         every: as `--every`.
         workers: how many; on MPI and torch.distributed one a process, unless more are given.
-        world: auto: the program's own group of torch.distributed, or the ranks of mpirun, srun or torchrun, where
+        backend: auto: the program's own group of torch.distributed, or the ranks of mpirun, srun or torchrun, where
             every rank must call this; else single for one worker, else simulated. These two never join anybody.
         partitioned: each rank brings its own part of the data; else all bring the whole, which is dealt out.
-        deal: how: "shuffled", or by class, as `--deal`.
+        partition: how: "shuffled", or by class, as `--deal`.
         cluster: its name or file, or an `anabranch.simulation.cluster.Cluster`, in whose virtual time simulated
             workers run (`anabranch simulate`).
         epochs: passes over the data. Of a DBN this and what follows are those of each layer; where there are labels its
@@ -149,7 +157,7 @@ def fit(
         schedule: of the learning rate; constant unless given.
         warm_up: epochs in which the learning rate rises linearly, before the schedule begins.
         clip_norm: gradients that are longer are scaled down to this norm before the update.
-        steps: how what is left open of rate, momentum, minibatch and clipping is chosen: "suited" to what is trained,
+        defaults: how the unset rate, momentum, batch size and clipping are chosen: "suited" to what is trained,
             "plain" defaults, or "auto": suited, unless a learning rate is given.
         accumulate: minibatches of one update, which takes the mean of their gradients.
         decay: what the weight decay of adamw is for: all parameters, or weights, those of two and more dimensions.
@@ -167,14 +175,14 @@ def fit(
         binarise: how scaled values are made 0 or 1, as `--binarise`.
         seed: of everything but the module's initial weights: split, order of the data, noise.
         dtype: of the arithmetic, whatever the module's is.
-        products: who multiplies matrices, as `--products`; "plain" gives the bits of a plain loop.
+        matmul: who multiplies matrices, as `--products`; "plain" gives the bits of a plain loop.
         device: cuda: on a GPU, one for each process; auto: there, if torch sees one. The module is moved there while it
             trains, and is back where it was in the end. A GPU that the module is on, or that the program has selected,
             is kept.
         threads: of each process.
-        split: ranks of each worker, which share out its network: a `torch.nn.Sequential` of layers that can be computed
+        model_parallel: ranks per worker. It needs a `torch.nn.Sequential` of layers that can be computed
             in parts (`anabranch.models.parallel.layers.Divisible`).
-        cut: by what, as `--cut`.
+        parallelism: by what, as `--cut`.
         microbatches: as `--microbatches`.
         recompute: as `--recompute`.
         patience: early stopping: end after so many epochs without a new lowest loss on examples that are held out of
@@ -207,6 +215,12 @@ def fit(
         on_epoch: told of every epoch, on rank 0, where the module has the weights of that epoch. If it returns
             True, training ends there, on all ranks; of a DBN, that of the layer.
         callbacks: Instances of `anabranch.Callback`, which are called on rank 0 after `on_epoch`.
+        world: Deprecated name of `backend`.
+        deal: Deprecated name of `partition`.
+        steps: Deprecated name of `defaults`.
+        products: Deprecated name of `matmul`.
+        split: Deprecated name of `model_parallel`.
+        cut: Deprecated name of `parallelism`, with the values "units", "layers" and "examples".
 
     Returns:
         The trained model, its epochs, and what each worker did; on MPI the same on every rank.
@@ -218,7 +232,8 @@ def fit(
         RankFailed: another rank has raised an exception that is none of these.
         Interrupted: a signal came, and a checkpoint was written to `out`.
     """
-    options = {name: value for name, value in locals().items() if name in GROUP_OF}  # those that `train` has too
+    options = {name: value for name, value in locals().items() if to_stored_name(name) in GROUP_OF}
+    options = to_stored_options(options, fit.__kwdefaults__)
     InterruptedFlag.insist()
     given = FitInputs(
         model,

@@ -23,6 +23,7 @@ from anabranch.experiments.failure import record_failure
 from anabranch.utils.launch import AT_ONCE, NOTHING_KEPT, Report
 from anabranch.utils.launch_info import IN_ONE_PROCESS, leave_step, on_its_own, own_rank, started_ranks, torch_ranks
 from anabranch.utils.notices import Notice
+from anabranch.utils.option_names import standardize_arguments
 from anabranch.utils.output import print_line, silence_stdout, spell_strange_letters
 
 REPEAT_SECONDS = 0.5
@@ -94,7 +95,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     spell_strange_letters()
     if os.environ.get("MPLBACKEND", "").startswith("module://"):  # a notebook's, which this environment may not have
         del os.environ["MPLBACKEND"]
-    with on_its_own(_value_of("--world", arguments) in IN_ONE_PROCESS):
+    with on_its_own(_value_of("--backend", standardize_arguments(arguments)) in IN_ONE_PROCESS):
         return _exit_code(arguments)
 
 

@@ -23,6 +23,7 @@ from anabranch.training.run_directory import RunDirectory
 from anabranch.utils.cores import cores
 from anabranch.utils.files import make_folder
 from anabranch.utils.launch_info import started_ranks
+from anabranch.utils.option_names import standardize_arguments
 from anabranch.utils.output import say
 
 DESCRIPTION = """\
@@ -59,7 +60,7 @@ class Arguments:
     ] = None
     """Networks (degrazia2012) or splits (alowaisheq2015) of every figure: few are done soon, and a larger number later,
     with the same --out, runs no more than the others."""
-    world: World = "auto"
+    world: Annotated[World, tyro.conf.arg(name="backend")] = "auto"
     """mpi: one and two workers are also timed on this machine's MPI; refused where that cannot be used.
     simulated: nothing is started on MPI, and the tables leave out those rows.
     auto: mpi where it can be used and there are two cores, else simulated.
@@ -112,7 +113,7 @@ def parse(arguments: Sequence[str]) -> Arguments:
     """The options. Exits with code 2 and a message for one that does not exist or has the wrong type."""
     return tyro.cli(
         Arguments,
-        args=arguments,
+        args=standardize_arguments(arguments),
         prog="anabranch reproduce",
         description=DESCRIPTION,
         config=(tyro.conf.DisallowNone,),
@@ -171,7 +172,7 @@ def _announce(paper: Paper, scope: Scope, unmeasured: str, console: Console) -> 
 def _format_resume_hint(options: Arguments, folder: Path) -> str:
     words = ["anabranch", "reproduce", options.paper, *["--quick"] * options.quick]
     words += ["--repeats", str(options.repeats)] if options.repeats else []
-    words += ["--world", options.world] if options.world != "auto" else []
+    words += ["--backend", options.world] if options.world != "auto" else []
     words += ["--dtype", options.dtype] if options.dtype else []
     return f"stopped; finished runs are kept: go on with  {shlex.join([*words, '--out', str(folder)])}"
 

@@ -23,6 +23,7 @@ from anabranch.simulation.sweep import parse_counts
 from anabranch.training.config.arguments import check_unread
 from anabranch.training.run_directory import RunDirectory
 from anabranch.utils.formatting import COLUMNS, counted, wrapped
+from anabranch.utils.option_names import standardize_arguments
 from anabranch.utils.output import say
 
 DESCRIPTION = """\
@@ -43,6 +44,7 @@ def main(arguments: Sequence[str]) -> int:
     Raises:
         UsageError: the network cannot be shared out so, or the cluster has no room for it.
     """
+    arguments = standardize_arguments(arguments)
     options = tyro.cli(SplitArguments, args=arguments, prog="anabranch split", description=DESCRIPTION)
     if options.out is not None:
         check_unread(Path(options.out), SHARES, ("--cluster", options.cluster, "cluster.toml"))

@@ -108,7 +108,7 @@ def main(arguments: Sequence[str]) -> int:
     if not chosen and config.parallel.world not in PROCESSES:
         warn_of_unused_processes()
     given = for_ranks(arguments, config) if undecided else arguments
-    words = ["train", *given, "--world", config.parallel.world]
+    words = ["train", *given, "--backend", config.parallel.world]
     if start := make_launcher(config):
         check_restarts(options.max_restarts, starting=True)
         most = options.max_restarts or SURVIVING_RESTARTS * config.parallel.survive

@@ -60,8 +60,10 @@ class CNNClassifier(NetworkClassifier):
         validation_fraction: likewise.
         n_iter_no_change: likewise.
         device: likewise.
-        steps: likewise.
-        world: likewise.
+        defaults: likewise.
+        steps: Deprecated name of `defaults`.
+        backend: likewise.
+        world: Deprecated name of `backend`.
         partitioned: likewise.
         class_weight: likewise.
 
@@ -109,6 +111,8 @@ class CNNClassifier(NetworkClassifier):
         world: World | None = None,
         partitioned: bool = False,
         class_weight: ClassWeight = None,
+        defaults: Steps | None = None,
+        backend: World | None = None,
     ) -> None:
         self.layers = layers
         self.image_shape = image_shape
@@ -135,6 +139,8 @@ class CNNClassifier(NetworkClassifier):
         self.device = device
         self.steps = steps
         self.world = world
+        self.defaults = defaults
+        self.backend = backend
         self.partitioned = partitioned
         self.class_weight = class_weight
 

@@ -96,9 +96,12 @@ class DBNClassifier(LayeredClassifier):
         validation_fraction: likewise.
         n_iter_no_change: likewise.
         device: likewise.
-        products: who multiplies matrices, as `anabranch train --products`.
-        steps: likewise.
-        world: likewise.
+        matmul: who multiplies matrices, as `anabranch train --products`.
+        products: Deprecated name of `matmul`.
+        defaults: likewise.
+        steps: Deprecated name of `defaults`.
+        backend: likewise.
+        world: Deprecated name of `backend`.
         partitioned: likewise.
         class_weight: likewise.
 
@@ -150,6 +153,9 @@ class DBNClassifier(LayeredClassifier):
         world: World | None = None,
         partitioned: bool = False,
         class_weight: ClassWeight = None,
+        matmul: str | None = None,
+        defaults: Steps | None = None,
+        backend: World | None = None,
     ) -> None:
         self.hidden_layer_sizes = hidden_layer_sizes
         self.pretrain_iter = pretrain_iter
@@ -182,6 +188,9 @@ class DBNClassifier(LayeredClassifier):
         self.products = products
         self.steps = steps
         self.world = world
+        self.matmul = matmul
+        self.defaults = defaults
+        self.backend = backend
         self.partitioned = partitioned
         self.class_weight = class_weight
 

@@ -122,6 +122,9 @@ class Perceptron(LayeredEstimator):
         world: World | None = None,
         partitioned: bool = False,
         class_weight: ClassWeight = None,
+        matmul: str | None = None,
+        defaults: Steps | None = None,
+        backend: World | None = None,
     ) -> None:
         self.hidden_layer_sizes = hidden_layer_sizes
         self.activation = activation
@@ -154,6 +157,9 @@ class Perceptron(LayeredEstimator):
         self.products = products
         self.steps = steps
         self.world = world
+        self.matmul = matmul
+        self.defaults = defaults
+        self.backend = backend
         self.partitioned = partitioned
         self.class_weight = class_weight
 
@@ -220,10 +226,13 @@ class MLPClassifier(LayeredClassifier, Perceptron):
         power_t: scikit-learn's, for a course that is not here: only its default is taken.
         max_fun: scikit-learn's, for a solver that is not here: only its default is taken.
         device: where it learns: cuda: on a GPU; auto: there, if torch sees one. What was learnt is on the CPU.
-        products: who multiplies matrices, as `anabranch train --products`.
-        steps: as of `anabranch.fit`; plain of an estimator that was stored by an earlier version.
-        world: auto, mpi or torch: the processes of a group train it together, as in `anabranch.fit`; each calls `fit`.
+        matmul: who multiplies matrices, as `anabranch train --products`.
+        products: Deprecated name of `matmul`.
+        defaults: as of `anabranch.fit`; plain of an estimator that was stored by an earlier version.
+        steps: Deprecated name of `defaults`.
+        backend: auto, mpi or torch: all processes train it together, as in `anabranch.fit`; each calls `fit`.
             Else this process trains alone.
+        world: Deprecated name of `backend`.
         partitioned: each of these processes brings its own part of X and y; implies world="auto".
         class_weight: "balanced", or how much each class counts in the loss.
 

@@ -27,6 +27,7 @@ from anabranch.estimators.parameters import (
     chosen,
     course,
     fitting,
+    get_parameter,
     in_its_manner,
     rate_name,
     real,
@@ -201,7 +202,7 @@ class NetworkEstimator(Kept, BaseEstimator, ABC):
         options = options.changed(seed=workers.everyones(options.training.seed)[0])
         config = settled(options, examples, offset=fmean(workers.everyones(offset)) if workers.sizes else offset)
         tell_idle(examples, config.parallel.workers, find(config.parallel.strategy))
-        config = config.changed(device=choice(self, "device", Device), products=str(self.products))
+        config = config.changed(device=choice(self, "device", Device), products=str(get_parameter(self, "products")))
         with printing_status(print if self.verbose else None):
             return with_device(config)
 

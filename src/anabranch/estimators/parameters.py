@@ -24,7 +24,8 @@ from anabranch.strategies.catalogue import name_of
 from anabranch.strategies.declaration import capabilities_of, rule_of
 from anabranch.training.config.phase import PhaseOptions
 from anabranch.training.config.schema import Steps, TrainingOptions
-from anabranch.utils.fields import Usual
+from anabranch.utils.fields import Usual, to_stored_options
+from anabranch.utils.option_names import STRATEGY_ALIASES, to_standard_name
 
 Arithmetic = Literal["input", Precision]
 """input: that of X where it is float32 or float64, else float64; bf16-mixed: bfloat16 products, float32 weights."""
@@ -61,11 +62,18 @@ def real_or_none(estimator: Any, name: str, below: float = inf) -> float | None:
     return None if getattr(estimator, name) is None else real(estimator, name, below=below)
 
 
+def get_parameter(estimator: Any, name: str) -> Any:
+    """Return the parameter that is stored as `name`, whether it was set under that name or under its standard one."""
+    standard = to_standard_name(name)
+    options = {name: getattr(estimator, name), standard: getattr(estimator, standard, None)}
+    return to_stored_options(options, {name: "auto"})[name]
+
+
 def choice(estimator: Any, name: str, kind: Any) -> Any:
     """The parameter of this name, one of those in the literal type `kind`."""
-    value, known = getattr(estimator, name), get_args(kind)
+    value, known = get_parameter(estimator, name), get_args(kind)
     if value not in known:
-        raise unknown_name(name, str(value), known)
+        raise unknown_name(to_standard_name(name), str(value), known)
     return value
 
 
@@ -109,7 +117,7 @@ def strategy_name(strategy: Any) -> str:
         TypeError: it is neither a name nor a strategy.
     """
     if isinstance(strategy, str):
-        return strategy
+        return STRATEGY_ALIASES.get(strategy, strategy)
     if isinstance(strategy, type) or not callable(getattr(strategy, "run", None)):
         names = ", ".join(sorted(name for name, entry in CATALOGUE.items() if entry.parts is None))
         raise TypeError(f"strategy is {strategy!r}: use a name ({names}), or an object such as Averaging(every=16).")

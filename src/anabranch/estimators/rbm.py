@@ -24,6 +24,7 @@ from anabranch.estimators.parameters import (
     chosen,
     draw_seed,
     fitting,
+    get_parameter,
     in_its_manner,
     precision,
     real,
@@ -81,8 +82,10 @@ class BernoulliRBM(ClassNamePrefixFeaturesOutMixin, TransformerMixin, Kept, Base
         workers: simulated workers of `fit`, all in this process: what MPI would give, bit for bit where they go in
             step.
         device: where it learns: cuda: on a GPU; auto: there, if torch sees one. What was learnt is on the CPU.
-        products: who multiplies matrices, as `anabranch train --products`.
-        world: of `fit`, as of `MLPClassifier`.
+        matmul: who multiplies matrices, as `anabranch train --products`.
+        products: Deprecated name of `matmul`.
+        backend: of `fit`, as of `MLPClassifier`.
+        world: Deprecated name of `backend`.
         partitioned: likewise.
         centred: whether `fit` centres all units at their means, which gives a better likelihood.
         temperatures: of parallel tempering in `fit`, under pcd.
@@ -130,6 +133,8 @@ class BernoulliRBM(ClassNamePrefixFeaturesOutMixin, TransformerMixin, Kept, Base
         centred: bool = False,
         temperatures: int = 1,
         bias_start: BiasStart = "zero",
+        matmul: str | None = None,
+        backend: World | None = None,
     ) -> None:
         self.n_components = n_components
         self.learning_rate = learning_rate
@@ -148,6 +153,8 @@ class BernoulliRBM(ClassNamePrefixFeaturesOutMixin, TransformerMixin, Kept, Base
         self.device = device
         self.products = products
         self.world = world
+        self.matmul = matmul
+        self.backend = backend
         self.partitioned = partitioned
         self.centred = centred
         self.temperatures = temperatures
@@ -184,7 +191,7 @@ class BernoulliRBM(ClassNamePrefixFeaturesOutMixin, TransformerMixin, Kept, Base
         with in_its_manner(self, "learning_rate"), using_device(self.device):
             kinds = accepted(choice(self, "dtype", Arithmetic)) if first else [self.components_.dtype]
             x = self._checked(X, kinds, reset=first)
-            if self.partitioned or self.world not in (None, *IN_ONE_PROCESS):
+            if self.partitioned or get_parameter(self, "world") not in (None, *IN_ONE_PROCESS):
                 raise UsageError("partial_fit is one step of one worker: leave world and partitioned out, or use fit.")
             if self.centred or self.temperatures != 1:
                 raise UsageError(
@@ -293,7 +300,7 @@ class BernoulliRBM(ClassNamePrefixFeaturesOutMixin, TransformerMixin, Kept, Base
         if isinstance(named, SampledAveraging):
             raise UsageError(f"{name} goes down a loss, and contrastive divergence has none: use another strategy.")
         arithmetic = TrainingOptions(dtype=precision(self.dtype, dtype), device=choice(self, "device", Device))
-        config = Config(training=arithmetic).changed(products=str(self.products))
+        config = Config(training=arithmetic).changed(products=str(get_parameter(self, "products")))
         with printing_status(print if self.verbose else None):
             config = with_device(config)
         centred, temperatures = bool(self.centred), whole(self, "temperatures", 1)

@@ -18,7 +18,7 @@ from anabranch.data.examples import Rows
 from anabranch.data.sketch import ROWS, Sketch, sketch
 from anabranch.errors import DataError, UsageError
 from anabranch.estimators.inputs import rows_of
-from anabranch.estimators.parameters import RandomState, seed_of, whole
+from anabranch.estimators.parameters import RandomState, get_parameter, seed_of, whole
 from anabranch.strategies import Shard, Strategy
 from anabranch.strategies.declaration import capabilities_of
 from anabranch.training.config.schema import Config, ParallelOptions, World
@@ -138,10 +138,11 @@ def workers_of(estimator: Any) -> Iterator[Workers]:
     Without a `world` it joins nobody: ranks often fit an estimator each, or one fits it while the others wait.
     """
     count, shuffle = whole(estimator, "workers", 1), bool(estimator.shuffle)
-    world: World = estimator.world or ("auto" if estimator.partitioned else "simulated")
+    backend = get_parameter(estimator, "world")
+    world: World = backend or ("auto" if estimator.partitioned else "simulated")
     check_started(world, count)
     around = group_ranks() or torch_ranks() or started_ranks()
-    if around > 1 and not (estimator.world or estimator.partitioned or in_pool()):
+    if around > 1 and not (backend or estimator.partitioned or in_pool()):
         notice(
             f"this process is one of {around}, and trains its {type(estimator).__name__} alone: say world='auto' to "
             "train one together, or world='simulated' if that is meant."

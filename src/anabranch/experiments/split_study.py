@@ -14,7 +14,7 @@ from anabranch.comm.costs import KINDS
 from anabranch.errors import UsageError, flag
 from anabranch.experiments.report.sharing import SHARES
 from anabranch.experiments.report.wanted import wanted
-from anabranch.models.parallel.plan import Cut, plan
+from anabranch.models.parallel.plan import plan
 from anabranch.objectives import Precision
 from anabranch.simulation.cluster import Placement, load_cluster, to_toml
 from anabranch.simulation.pictures import draw_parts, draw_timeline
@@ -22,6 +22,7 @@ from anabranch.simulation.planner import Choice, Cost, Job, Way, describe_choice
 from anabranch.simulation.replica import Sharing, StepTime, outline, parse_memory, step_time
 from anabranch.simulation.trace import write_trace
 from anabranch.training.config.checks import check_recomputing
+from anabranch.training.config.parallel import CutArgument
 from anabranch.training.config.schema import ModelOptions
 from anabranch.utils.files import make_folder, write_json, write_text
 from anabranch.utils.formatting import counted, digits, seconds_text
@@ -103,7 +104,7 @@ class SplitArguments:
     """Where: as in `anabranch simulate`."""
     ranks: Annotated[str, tyro.conf.arg(metavar="LIST")] = "1,2,4,8"
     """Numbers of ranks that share the network."""
-    cut: Cut = "units"
+    cut: CutArgument = "units"
     """As in `anabranch train`."""
     microbatches: int = 1
     """In which a minibatch goes through the network."""

@@ -23,6 +23,7 @@ part in its allreduce, with zeros.
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from functools import lru_cache, partial
+from typing import TYPE_CHECKING
 
 from torch import Tensor
 
@@ -52,6 +53,8 @@ class Averaging:
     balance: bool = balancing()
     take_part: float = option(1.0, "the part of the workers that is drawn for a round", above=0, most=1, paper="C")
     proximal: float = option(0.0, "how strongly a replica is pulled to the last average", least=0, paper="μ of FedProx")
+    if TYPE_CHECKING:
+        client_fraction: float = 1.0  # `declared` adds this name for `take_part`
 
     def __post_init__(self) -> None:
         check_ranges(self)

@@ -11,7 +11,9 @@ from anabranch.optim import Rule
 from anabranch.strategies.base import Strategy
 from anabranch.strategies.declaration import Capabilities, capabilities_of, declaration_of, declared_flags, hosting_of
 from anabranch.strategies.parameter_server.hosting import Hosting
+from anabranch.utils.fields import to_stored_options
 from anabranch.utils.imports import Named, imported, is_path, raised
+from anabranch.utils.option_names import STRATEGY_ALIASES
 
 UserStrategy = Strategy | type[Strategy]
 """A strategy object or class that a program passes in place of a name."""
@@ -67,11 +69,11 @@ _NAMED = Named("strategy", "class", "use a strategy of `anabranch train --help`,
 
 def find(name: str) -> Capabilities:
     """Return the capabilities of the built-in strategy `name`, or of the class at that Python path."""
-    if name in CATALOGUE:
-        return CATALOGUE[name]
+    if entry := CATALOGUE.get(STRATEGY_ALIASES.get(name, name)):
+        return entry
     if is_path(name):
         return _inspect_factory(imported(name, _NAMED), name)
-    raise unknown_name("strategy", name, CATALOGUE)
+    raise unknown_name("strategy", name, [*CATALOGUE, *STRATEGY_ALIASES])
 
 
 def inspect_strategy(given: UserStrategy) -> Capabilities:
@@ -131,7 +133,7 @@ def strategy(name: str, rule: Rule, options: Mapping[str, Any]) -> Strategy:
     Raises:
         UsageError: The name is unknown, the strategy does not have an option, or a value is out of range.
     """
-    return make_strategy(name, rule, options)
+    return make_strategy(name, rule, to_stored_options(options))
 
 
 def make_strategy(name: str, rule: Rule, options: Mapping[str, Any], given: UserStrategy | None = None) -> Strategy:

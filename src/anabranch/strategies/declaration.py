@@ -7,12 +7,15 @@ and nowhere else.
 import inspect
 from collections.abc import Callable
 from dataclasses import dataclass, fields, is_dataclass
+from functools import wraps
+from operator import attrgetter
 from typing import Any, Literal, TypeVar
 
 from anabranch.optim import Rule
 from anabranch.strategies.base import Strategy
 from anabranch.strategies.parameter_server.hosting import Hosting
 from anabranch.utils.fields import Option, options_of
+from anabranch.utils.option_names import STANDARD_NAMES, STANDARD_VALUES, to_stored_value
 
 SIGNED_RULE = Rule(learning_rate=0.001)
 S = TypeVar("S", bound=Strategy)
@@ -142,8 +145,11 @@ def declared(
             summary=summary,
             kind=kind,
         )
+        _accept_standard_names(kind)
         if kind.__doc__:  # python -OO removes docstrings
-            attributes = "".join(f"    {one.name}: {_describe_option(one)}\n" for one in options_of(kind))
+            attributes = "".join(
+                f"    {_get_standard_name(one)}: {_describe_option(one)}\n" for one in options_of(kind)
+            )
             kind.__doc__ = f"{inspect.cleandoc(kind.__doc__)}\n\nAttributes:\n{attributes}"
         return kind
 
@@ -190,6 +196,34 @@ def hosting_of(strategy: Any) -> Hosting | None:
     """Return the `hosting` of a strategy object, or its default for a class. None if there is none."""
     hosting = getattr(strategy, "hosting", None)
     return hosting if isinstance(hosting, Hosting) else None
+
+
+def _get_standard_name(declaration: Option) -> str:
+    return STANDARD_NAMES.get(declaration.flag or "", declaration.name)
+
+
+def _accept_standard_names(kind: Any) -> None:
+    """Let a strategy class take the standard names of its options and values, and expose them as attributes.
+
+    The fields keep their stored names, which pickles and saved estimators contain.
+    """
+    options = [one for one in options_of(kind) if one.flag in STANDARD_NAMES or one.flag in STANDARD_VALUES]
+    if not options:
+        return
+    init = kind.__init__
+
+    @wraps(init)
+    def init_with_standard_names(self: Any, *args: Any, **kwargs: Any) -> None:
+        for one in options:
+            # The standard name wins, because `dataclasses.replace` passes the previous value under the stored one.
+            if (name := _get_standard_name(one)) in kwargs or (name := one.name) in kwargs:
+                kwargs[one.name] = to_stored_value(one.flag or "", kwargs.pop(name))
+        init(self, *args, **kwargs)
+
+    kind.__init__ = init_with_standard_names
+    for one in options:
+        if one.flag in STANDARD_NAMES:
+            setattr(kind, _get_standard_name(one), property(attrgetter(one.name)))
 
 
 def _skips_rounds(strategy: Any) -> bool:

@@ -38,6 +38,7 @@ from anabranch.utils.launch_info import (
     torch_ranks,
 )
 from anabranch.utils.notices import notice
+from anabranch.utils.option_names import standardize_arguments
 from anabranch.utils.status import printing_status
 
 
@@ -136,12 +137,15 @@ def find_run_to_resume(options: TrainArguments) -> str | None:
 
 def use_current_processes(config: Config, arguments: Sequence[str]) -> Config:
     """Make a resumed run use the processes that are present or requested now, not those that it began on."""
-    said, started = {word.partition("=")[0] for word in arguments}, started_ranks() or torch_ranks()
+    said, started = (
+        {word.partition("=")[0] for word in standardize_arguments(arguments)},
+        started_ranks() or torch_ranks(),
+    )
     alone = config.parallel.world not in PROCESSES
     if "--processes" not in said and (started or alone):
         config = config.changed(processes=None)
     moved = started or ("--processes" in said and (alone or config.parallel.processes == 1 or not has_mpirun()))
-    return config.changed(world="auto") if moved and "--world" not in said and config.layout.ranks > 1 else config
+    return config.changed(world="auto") if moved and "--backend" not in said and config.layout.ranks > 1 else config
 
 
 def train_in_this_process(

@@ -3,12 +3,13 @@
 The command line, `config.toml`, validation and the documentation are all derived from these declarations.
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import Field, dataclass, field, fields, replace
 from math import inf
 from typing import Any
 
 from anabranch.errors import UsageError, flag
+from anabranch.utils.option_names import STANDARD_NAMES, to_stored_value
 
 _KEY = "option"  # in a field's metadata
 
@@ -129,6 +130,29 @@ def check_ranges(record: Any) -> None:
         label = one.name if one.flag is None else flag(one.flag)
         field_name = "" if one.flag in (None, one.name) else f" ({one.name})"
         raise UsageError(f"{label}{field_name} must be {one.range}, not {value}; it is {one.usual} unless given.")
+
+
+def to_stored_options(options: Mapping[str, Any], defaults: Mapping[str, Any] | None = None) -> dict[str, Any]:
+    """Return `options` with the names and values under which they are stored.
+
+    Args:
+        options: Values by their standard or stored names. None under a standard name means that it is not set.
+        defaults: Values that mean the same under the stored names, for callers whose signature has both names.
+
+    Raises:
+        UsageError: An option has different values under its two names.
+    """
+    converted = {name: to_stored_value(name, value) for name, value in options.items()}
+    for stored, standard in STANDARD_NAMES.items():
+        if (value := converted.pop(standard, None)) is None:
+            continue
+        if converted.get(stored) not in (None, value, (defaults or {}).get(stored)):
+            raise UsageError(
+                f"{standard}={options[standard]!r} contradicts {stored}={options[stored]!r}, which is an older name "
+                f"for the same option. Set only {standard}."
+            )
+        converted[stored] = value
+    return converted
 
 
 def _find_declaration(kind: Any, own: Field[Any]) -> Option | None:

@@ -32,7 +32,9 @@ from anabranch.strategies import Allreduce, PostLocal, Strategy, catalogue
 from anabranch.strategies.declaration import SIGNED_RULE, capabilities_of, rule_of
 from anabranch.training.config.schema import World
 from anabranch.training.world import check_started, found_ranks, joins_nobody
+from anabranch.utils.fields import to_stored_options
 from anabranch.utils.launch_info import on_its_own
+from anabranch.utils.option_names import to_standard_name
 from anabranch.utils.torch_modes import default_modes, with_default_modes
 
 STATE_FORMAT = 2
@@ -49,8 +51,9 @@ def spread(
     strategy: str | Strategy = "allreduce",
     *,
     steps_per_epoch: int | None = None,
-    world: World = "auto",
+    backend: World | None = None,
     broadcast_buffers: bool = True,
+    world: World = "auto",
     **options: Any,
 ) -> "Spread":
     """Make every `optimizer.step()` follow `strategy`, together with the other ranks, each of which calls this.
@@ -66,14 +69,17 @@ def spread(
         strategy: The name of a synchronous strategy, such as allreduce, diloco or gossip, or a strategy object without
             an update rule.
         steps_per_epoch: The length of an epoch, for post-local and for strategies that are given no `every`.
-        world: As in `anabranch.fit`. Without other ranks there is one worker.
+        backend: As in `anabranch.fit`. Without other ranks there is one worker.
         broadcast_buffers: Whether `allreduce` gives all ranks rank 0's buffers after each step, as DDP does.
+        world: Deprecated name of `backend`.
         options: Options of a named strategy, as in `anabranch train`: `every=100`, `compress="int8"`.
 
     Raises:
         UsageError: The strategy, the module or an optimizer is not supported, or the ranks do not fit together.
     """
     with speaking_python():
+        options = to_stored_options({"backend": backend, "world": world, **options}, {"world": "auto"})
+        world = options.pop("world")
         chosen, optimizers = _chosen(strategy, options, steps_per_epoch), unwrap_optimizers(optimizer)
         check_module(module)
         sizes = [len(group) for group in _group_parameters(module, optimizers)]
@@ -113,7 +119,9 @@ def _chosen(strategy: str | Strategy, options: Mapping[str, Any], steps_per_epoc
     if isinstance(strategy, str):
         takes = catalogue.find(strategy).takes
         if unknown := sorted(options.keys() - takes.keys()):
-            raise UsageError(f"{strategy} has no option {unknown[0]}: it has {', '.join(takes)}.")
+            raise UsageError(
+                f"{strategy} has no option {unknown[0]}: it has {', '.join(map(to_standard_name, takes))}."
+            )
         strategy = catalogue.strategy(strategy, DEFAULT_RULE, options)
     elif options or isinstance(strategy, type) or rule_of(strategy) not in (None, DEFAULT_RULE, SIGNED_RULE):
         raise UsageError("give a strategy object its options, but no rule, which is your optimizer: DiLoCo(every=100).")

@@ -27,7 +27,9 @@ from anabranch.experiments.comparison.runner import TERMS, run_comparison, time_
 from anabranch.experiments.output import write_page
 from anabranch.training.config.arguments import parse
 from anabranch.training.config.schema import GROUP_OF, Config
+from anabranch.utils.fields import to_stored_options
 from anabranch.utils.files import make_folder, replacing
+from anabranch.utils.option_names import to_standard_name, to_stored_name
 from anabranch.utils.output import say
 from anabranch.utils.status import logger, printing_status
 from anabranch.utils.torch_modes import with_default_modes
@@ -147,7 +149,7 @@ def compare(
         Interrupted: by Ctrl-C; finished runs are kept.
         AnabranchError: a run failed.
     """
-    given = _convert_options({"strategies": strategies, "workers": workers, "out": out, **options})
+    given = _convert_options({"strategies": strategies, "workers": workers, "out": out, **to_stored_options(options)})
     spell = partial(_in_python, strategies=given.get("strategies", ""))
     console, folder = Console(force_jupyter=False), Path(given.get("out") or _default_folder())
 
@@ -183,7 +185,7 @@ def _default_folder() -> Path:
 def _convert_options(options: Mapping[str, Any]) -> dict[str, Any]:
     """Drop the options that are None, and convert the others to the types of the command line."""
     for name in options.keys() - _TYPES.keys():
-        raise unknown_name("option", name, _TYPES)
+        raise unknown_name("option", name, map(to_standard_name, _TYPES))
     return {name: _convert_value(name, value) for name, value in options.items() if value is not None}
 
 
@@ -229,6 +231,6 @@ def _in_python(sentence: str, strategies: str) -> str:
 
 def _keyword(match: re.Match[str]) -> str:
     name, value = (match["name"] or "").replace("-", "_"), match["value"]
-    if name not in _TYPES:
+    if to_stored_name(name) not in _TYPES:
         return match[0]
     return name if value is None else f"{name}={value if value[0].isdigit() else repr(value)}"

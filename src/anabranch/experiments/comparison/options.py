@@ -18,6 +18,7 @@ from anabranch.training.config.arguments import Arguments, SimulateArguments, as
 from anabranch.training.config.schema import GROUP_OF, Config
 from anabranch.utils.launch import find_mpirun
 from anabranch.utils.launch_info import started_ranks
+from anabranch.utils.option_names import STANDARD_NAMES
 
 STRATEGIES = "allreduce,averaging,downpour,easgd"
 WORKERS = 4
@@ -127,7 +128,7 @@ def parse_cell_config(contender: Contender, cell: Cell) -> Config:
         with redirect_stderr(io.StringIO()):  # tyro would speak of a command that nobody has typed
             return as_config(parse(rest, f"anabranch {first}", "", kind))
     except SystemExit:
-        known = [name.replace("_", "-") for name in GROUP_OF]
+        known = [name.replace("_", "-") for name in {*GROUP_OF, *STANDARD_NAMES.values()}]
         for word in contender.options:
             name = word[2:].partition("=")[0].replace("_", "-").removeprefix("no-")
             if word.startswith("--") and name not in known:

@@ -13,6 +13,7 @@ from anabranch.strategies.catalogue import find
 from anabranch.training.config.schema import GROUP_OF, Config, Steps
 from anabranch.training.config.tables import with_usual
 from anabranch.training.measure import Measure, measure_of
+from anabranch.utils.option_names import to_stored_name, to_stored_value
 
 Equal = Literal["examples", "time"]
 Where = Literal["simulated", "mpi"]
@@ -111,7 +112,7 @@ def contenders(text: str, workers: int) -> tuple[Contender, ...]:
         if not words:
             raise UsageError(f"'{text}' is no list of strategies: write names with commas, as in allreduce,averaging.")
         find(words[0])
-        found.append(Contender(" ".join(words), words[0], workers, tuple(words[1:])))
+        found.append(Contender(" ".join(words), to_stored_value("strategy", words[0]), workers, tuple(words[1:])))
     names = [one.name for one in found]
     if twice := [name for name in dict.fromkeys(names) if names.count(name) > 1]:
         raise UsageError(f"{twice[0]} is named twice in --strategies: leave one out, or give it other options.")
@@ -209,7 +210,7 @@ def check_own(options: Sequence[str], name: str) -> None:
     same = OWN | _OF_ALL | {name for name, group in GROUP_OF.items() if group in _GROUPS_OF_ALL}
     for word in options:
         flag = word.partition("=")[0]
-        if word.startswith("--") and flag[2:].removeprefix("no-").replace("-", "_") in same:
+        if word.startswith("--") and to_stored_name(flag[2:].removeprefix("no-").replace("-", "_")) in same:
             raise UsageError(f"{flag} is the same for all: give it to anabranch compare, and not to {name} alone.")
 
 

@@ -16,6 +16,7 @@ from anabranch.training.config.tables import PRESETS, preset, read_toml, updated
 from anabranch.training.resume import load_run_config
 from anabranch.training.run_directory import RunDirectory
 from anabranch.utils.launch_info import own_rank
+from anabranch.utils.option_names import standardize_arguments
 
 
 @dataclasses.dataclass(frozen=True)
@@ -76,7 +77,7 @@ def parse(arguments: Sequence[str], command: str, description: str, kind: type[A
     Raises:
         UsageError: a preset, a file, or an option in it is wrong, or there is no run to resume.
     """
-    arguments = _gathered(arguments, "--ignore")
+    arguments = _gathered(standardize_arguments(arguments), "--ignore")
     start = _starting_point(arguments, usual or Config())
     default = kind(**{f.name: getattr(start, f.name) for f in dataclasses.fields(start)})
     # Under mpirun every rank reads the same options: the first alone says what is wrong with them.

@@ -4,7 +4,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, fields, make_dataclass
 from functools import reduce
 from operator import or_
-from typing import TYPE_CHECKING, Annotated, Any, Literal, get_type_hints
+from typing import TYPE_CHECKING, Annotated, Any, Literal, get_args, get_type_hints
 
 import tyro
 
@@ -17,8 +17,18 @@ from anabranch.strategies.parameter_server.hosting import Hosting
 from anabranch.strategies.parameter_server.partition import Placing
 from anabranch.strategies.parameter_server.vectors import GRADIENTS
 from anabranch.utils.fields import Option, option, options_of
+from anabranch.utils.option_names import (
+    STANDARD_NAMES,
+    STANDARD_VALUES,
+    STRATEGY_ALIASES,
+    to_standard_name,
+    to_standard_value,
+)
 
 World = Literal["auto", "single", "simulated", "mpi", "torch"]
+CutArgument = Annotated[
+    Cut, tyro.conf.arg(name="parallelism", metavar="{tensor,pipeline,hybrid}", help_behavior_hint="(default: tensor)")
+]
 
 _METAVARS: dict[Any, str] = {int | None: "INT", float | None: "FLOAT", str | None: "STR"}
 _OWN_STRATEGY = "module:Class: a strategy of your own (docs/extending.md)."
@@ -46,7 +56,12 @@ def _field(flag: str, declared: Mapping[str, tuple[Option, Any]]) -> tuple[str, 
         return flag, Annotated[bool, tyro.conf.arg(help=said)], field(default=False)
     kind = reduce(or_, types) | None
     metavar = next((one.metavar for one in options.values() if one.metavar), _METAVARS.get(kind))
-    return flag, Annotated[kind, tyro.conf.arg(help=said, metavar=metavar)], field(default=None)
+    if flag in STANDARD_VALUES:
+        metavar = f"{{{','.join(to_standard_value(flag, value) for value in get_args(types[0]))}}}"
+    if flag in STANDARD_NAMES:
+        said += f" Alias: --{flag.replace('_', '-')}."
+    argument = tyro.conf.arg(name=to_standard_name(flag), help=said, metavar=metavar)
+    return flag, Annotated[kind, argument], field(default=None)
 
 
 def flag_help(options: Mapping[str, Option]) -> str:
@@ -68,7 +83,10 @@ def flag_help(options: Mapping[str, Option]) -> str:
 
 
 def _strategies() -> str:
-    lines = [f"{name}: {entry.summary}." for name, entry in CATALOGUE.items()]
+    lines = []
+    for name, entry in CATALOGUE.items():
+        aliases = [alias for alias, target in STRATEGY_ALIASES.items() if target == name]
+        lines.append(f"{', '.join([name, *aliases])}: {entry.summary}.")
     return "\n".join([*lines, _OWN_STRATEGY])
 
 
@@ -140,10 +158,10 @@ else:
 
 @dataclass(frozen=True)
 class _Processes:
-    world: World = option("auto", resumable=True)
+    world: Annotated[World, tyro.conf.arg(name="backend")] = option("auto", resumable=True)
     """single: one process. simulated: all workers in this process, in virtual time. mpi: real processes.
     torch: real processes without MPI, by torch.distributed (Gloo, on CPUs).
-    auto: mpi under mpirun or srun, torch under torchrun, else single for one worker, else simulated."""
+    auto: mpi under mpirun or srun, torch under torchrun, else single for one worker, else simulated. Alias: --world."""
     processes: Annotated[int | None, tyro.conf.arg(metavar="INT")] = option(None, least=1, resumable=True)
     """Processes that carry the workers, with one thread each unless --threads says more. Their number changes no result
     of a strategy in step, and may differ on --resume. By default one a worker, or those that a launcher has started."""
@@ -153,16 +171,17 @@ class _Processes:
         None, least=1, reason="a process needs at least one thread", local=True
     )
     """Threads of each process; the machine's cores shared out unless given."""
-    split: Annotated[int | Literal["auto"], tyro.conf.arg(metavar="RANKS|auto")] = option(
+    split: Annotated[int | Literal["auto"], tyro.conf.arg(name="model_parallel", metavar="RANKS|auto")] = option(
         1, needs=["no parts"], least=1, timing=True
     )
     """Ranks of each worker, which share out its network: for one that is too large, or too slow, for one process.
     auto: the cheapest way for --workers processes with --batch-size examples each, by a cluster's prices.
-    It decides --workers, --cut and --microbatches; the examples of an update stay as many."""
-    cut: Cut = option("units", needs=["no parts", "split"], timing=True)
+    It decides --workers, --cut and --microbatches; the examples of an update stay as many. Alias: --split."""
+    cut: CutArgument = option("units", needs=["no parts", "split"], timing=True)
     """How --split cuts the network. units: within every layer; convolutional and local layers by image area.
     layers: the lower ones and the upper ones, a pipeline for --microbatches.
-    examples: convolutional layers by examples, fully connected ones by units (Krizhevsky 2014)."""
+    examples: convolutional layers by examples, fully connected ones by units (Krizhevsky 2014).
+    Alias: --cut, with the values units, layers and examples."""
     microbatches: int = option(1, needs=["no parts", "split"], least=1, timing=True)
     """Number of pieces in which a minibatch passes through a pipeline of layers."""
     recompute: bool = option(False, needs=["no parts", "split"], timing=True)

@@ -66,10 +66,10 @@ class DataOptions:
     subsample: Annotated[float | None, tyro.conf.arg(metavar="FRACTION")] = None
     """Train on such a part of the examples, for a first try.
     In `train`, --sample is the same unless the strategy has it."""
-    deal: Annotated[str, tyro.conf.arg(metavar="HOW")] = "shuffled"
+    deal: Annotated[str, tyro.conf.arg(name="partition", metavar="HOW")] = "shuffled"
     """How workers get their examples: shuffled, or by class as in federated learning.
     sorted, sorted:K: K runs of the sorted examples each. dirichlet:ALPHA: random shares; the smaller, the more
-    uneven."""
+    uneven. Alias: --deal."""
     header: Annotated[Header | None, tyro.conf.arg(metavar="{yes,no}")] = None
     """Whether a text table has a row of column names. By default this is detected."""
     test_fraction: float = 0.2
@@ -139,10 +139,10 @@ class TrainingOptions:
     a rule, a rate and a schedule of their own, unless others are given."""
     learning_rate: float = option(Usual(0.1), needs=["update rule"])
     """Initial learning rate, or --lr for short. By default --steps chooses it."""
-    steps: Steps = option("auto", resumable=True)
+    steps: Annotated[Steps, tyro.conf.arg(name="defaults")] = option("auto", resumable=True)
     """How to choose the learning rate, momentum, minibatch and clipping that you do not give.
     suited: to suit the update rule, strategy, number of workers and data.
-    plain: fixed defaults. auto: suited, unless you give the phase's learning rate."""
+    plain: fixed defaults. auto: suited, unless you give the phase's learning rate. Alias: --steps."""
     momentum: Annotated[float | None, tyro.conf.arg(metavar="FLOAT", help=MOMENTUM)] = option(
         None, needs=["update rule"]
     )
@@ -210,9 +210,10 @@ class TrainingOptions:
     """bf16-mixed: bfloat16 matrix products with float32 weights.
     tf32: float32, whose factors a GPU rounds to 10 bits for its products; the CPU does not.
     auto: bf16-mixed where such products are at least 1.3 times as fast on this machine, else float32."""
-    products: Annotated[str, tyro.conf.arg(metavar="NAME")] = "auto"
+    products: Annotated[str, tyro.conf.arg(name="matmul", metavar="NAME")] = "auto"
     """Who multiplies matrices on the CPU: tiled (ours, which skips zeros), torch, onednn or openblas.
-    plain: torch, with the bits of a plain loop. auto: plain for small runs, else the fastest here (docs/speed.md)."""
+    plain: torch, with the bits of a plain loop. auto: plain for small runs, else the fastest here (docs/speed.md).
+    Alias: --products."""
     device: Device = option("cpu", resumable=True, local=True)
     """cuda: a GPU for each process; simulated workers share one.
     auto: cuda where torch sees a GPU, else cpu."""

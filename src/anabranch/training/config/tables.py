@@ -8,6 +8,7 @@ from anabranch.errors import UsageError, unknown_name
 from anabranch.models.convolutional.catalogue import ARCHITECTURES
 from anabranch.training.config.model import ModelDescription
 from anabranch.training.config.schema import GROUPS, Config, RunOptions, TrainingOptions
+from anabranch.utils.fields import to_stored_options
 from anabranch.utils.toml import dump_dataclass, read_tables, update_dataclass
 
 _PCD = {"persistent": True, "batch_size": 100, "momentum": 0.0, "weight_cost": 0.0, "bias_start": "data"}
@@ -93,7 +94,8 @@ def updated(config: Config, tables: dict[str, Any], source: str) -> Config:
     for name, table in tables.items():
         if name not in GROUPS:
             raise unknown_name(f"table in {source}", name, GROUPS)
-        changes[name] = update_dataclass(getattr(config, name), table, source, name)
+        values = to_stored_options(table) if isinstance(table, dict) else table
+        changes[name] = update_dataclass(getattr(config, name), values, source, name)
     return dataclasses.replace(config, **changes)
 
 

@@ -1,0 +1,73 @@
+"""The standard names of options and their values, and the older names under which they are stored.
+
+Help, messages and docs use the standard names. `Config` and `config.toml` keep the stored ones. Every entry point
+accepts both, and converts with the functions here.
+"""
+
+from collections.abc import Iterable
+from typing import Any
+
+STANDARD_NAMES = {
+    "world": "backend",
+    "take_part": "client_fraction",
+    "deal": "partition",
+    "split": "model_parallel",
+    "cut": "parallelism",
+    "products": "matmul",
+    "steps": "defaults",
+}
+"""The standard name of each option that is stored under another name."""
+
+STANDARD_VALUES = {
+    "cut": {"units": "tensor", "layers": "pipeline", "examples": "hybrid"},
+    "push": {"vectors": "sufficient-factors"},
+}
+"""The standard name of each value that is stored under another name, by option."""
+
+STRATEGY_ALIASES = {"ddp": "allreduce", "local-sgd": "averaging", "fedavg": "averaging"}
+"""Common names of built-in strategies."""
+
+_STORED_NAMES = {standard: stored for stored, standard in STANDARD_NAMES.items()}
+_STORED_VALUES = {
+    **{name: {standard: stored for stored, standard in values.items()} for name, values in STANDARD_VALUES.items()},
+    "world": {"gloo": "torch"},
+    "strategy": STRATEGY_ALIASES,
+    "finetune_strategy": STRATEGY_ALIASES,
+}
+
+
+def to_stored_name(name: str) -> str:
+    """Return the name under which the option `name` is stored."""
+    return _STORED_NAMES.get(name, name)
+
+
+def to_stored_value(name: str, value: Any) -> Any:
+    """Return `value` of the option `name` as it is stored."""
+    return _STORED_VALUES.get(to_stored_name(name), {}).get(value, value) if isinstance(value, str) else value
+
+
+def to_standard_name(name: str) -> str:
+    """Return the standard name of the option that is stored as `name`."""
+    return STANDARD_NAMES.get(name, name)
+
+
+def to_standard_value(name: str, value: Any) -> Any:
+    """Return the standard name of a stored `value` of the option `name`."""
+    return STANDARD_VALUES.get(name, {}).get(value, value) if isinstance(value, str) else value
+
+
+def standardize_arguments(arguments: Iterable[str]) -> list[str]:
+    """Rewrite a command line as the parsers expect it, with standard flags and stored values."""
+    rewritten, pending = [], ""  # pending: the option whose value is the next argument
+    for argument in arguments:
+        if not argument.startswith("--"):
+            rewritten.append(to_stored_value(pending, argument))
+            pending = ""
+            continue
+        flag, equals, value = argument.partition("=")
+        name = to_stored_name(flag[2:].replace("-", "_"))
+        if name in STANDARD_NAMES:
+            flag = f"--{STANDARD_NAMES[name].replace('_', '-')}"
+        rewritten.append(f"{flag}{equals}{to_stored_value(name, value)}")
+        pending = "" if equals else name
+    return rewritten
