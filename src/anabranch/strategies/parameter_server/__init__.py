@@ -1,6 +1,12 @@
-"""What the strategies whose workers go at their own pace have in common: a task from its start to its end.
+"""The parameter-server runtime that asynchronous strategies are built on.
 
-`asynchronous` runs a task as a `Plan` says; each worker's part of it is a `Replica`, whose algorithm is the strategy's.
+A strategy describes its parameter server in a `Plan`, writes the training loop of one worker against a `Replica`, and
+passes both to `asynchronous`. The runtime shards the parameters, applies pushes, counts epochs, writes checkpoints and
+handles failed ranks.
+
+Workers fetch (pull) parameters and push updates. Each shard has a version, which is the number of pushes applied to it.
+The staleness of a push is the number of other pushes applied since the version that it was computed from. In shapes,
+P is the number of parameters in the model and n the number in one shard.
 """
 
 from anabranch.strategies.parameter_server.hosting import WINDOW, Hosting

@@ -1,7 +1,7 @@
 """The worker's side of the parameter-server protocol.
 
-`BaseClient` encodes requests and tracks the task's status. `Client` sends them to shards that exist once, and
-`replicated.client.ReplicatedClient` to shards that have copies. Both implement `transport.Transport`.
+`BaseClient` encodes requests and tracks the task's status. `Client` sends them to servers without replication, and
+`replicated.client.ReplicatedClient` to servers with replicated shards. Both implement `transport.Transport`.
 """
 
 from abc import ABC, abstractmethod
@@ -28,17 +28,17 @@ CompressedShards = dict[int, tuple[Mirror, Tensor, Tensor]]
 
 
 class PendingReply:
-    """A request in flight whose answers begin with headers. The first header reports the task's status.
+    """A pending request to the servers. On completion it decodes the answers and reports the task's status.
 
     Args:
-        request: completes when all answers have arrived.
-        headers: the buffers for the answer headers. A fetch has one per shard.
-        answer_type: the layout of the headers.
-        on_status: called with the task's status.
-        compressed: the shards to decode on arrival.
+        request: Request that completes when all answers have arrived.
+        headers: Receive buffers for the answer headers. A fetch has one per shard. The first provides the status.
+        answer_type: Layout of the headers.
+        on_status: Callback that receives the task's status.
+        compressed: Shards to decode on arrival.
 
     Attributes:
-        versions: the shard version in each header. Empty until the request completes.
+        versions: Shard version in each header. Empty until the request completes.
     """
 
     def __init__(
@@ -79,11 +79,11 @@ class BaseClient(ABC):
     """One worker's connection to the servers. A subclass decides which server gets a request, and when.
 
     Args:
-        comm: ranks 0, 1, … are the servers.
-        shards: the partition of the parameters over all servers.
-        buffers: this worker's model buffers.
-        encoder: encodes pushes. Default: no compression.
-        answer_type: the layout of answer headers, which must match the servers'.
+        comm: Communicator whose first ranks are the servers.
+        shards: Partition of the parameters over all servers.
+        buffers: This worker's model buffers.
+        encoder: Encoder for pushes. Default: no compression.
+        answer_type: Layout of answer headers, which must match the servers'.
     """
 
     def __init__(
@@ -103,7 +103,7 @@ class BaseClient(ABC):
 
     @abstractmethod
     def start_fetch(self, out: Tensor, taken: int) -> PendingReply:
-        """Start fetching the parameters into `out` [P]. `taken` counts the examples that this worker has started."""
+        """Start fetching the parameters into `out` [P]. `taken` counts the examples that this worker has drawn."""
 
     @abstractmethod
     def start_push(
@@ -113,14 +113,17 @@ class BaseClient(ABC):
 
     @abstractmethod
     def await_end(self, epoch: int) -> Request:
-        """Report that this worker has finished its pass of `epoch`. Completes when a quorum has, or the task stops."""
+        """Report that this worker has finished its data for `epoch`.
+
+        The returned request completes when a quorum of workers has finished too, or the task stops.
+        """
 
     @abstractmethod
     def roster(self, workers: int) -> frozenset[int]:
         """Return the indices, below `workers`, of the workers that are known to have failed."""
 
     def wish(self, why: int) -> None:
-        """Ask all workers to stop for the reason `why`, with the next request."""
+        """Ask all workers to stop. The stop code is sent with the next request."""
         self._stop_reason = why
 
     def send_header(self, server: int, header: RequestHeader) -> Request:
@@ -141,7 +144,7 @@ class BaseClient(ABC):
         """Yield the request that pushes each shard of `x` [P], and then count the push.
 
         Shards are encoded on demand, so the caller can send one while the next is encoded. The first shard's server
-        counts the progress, so only that shard carries `note` and the model buffers.
+        counts the progress, so only that shard carries `info` and the model buffers.
         """
         self._taken = max(self._taken, self._pushed_examples + note.examples)
         self.encoder.price(note.worth)
@@ -198,7 +201,7 @@ class BaseClient(ABC):
 
 
 class Client(BaseClient):
-    """A worker's connection to `ShardServer`s.
+    """A worker's connection to parameter servers whose shards are not replicated.
 
     Every fetch brings the task's status. A push that follows another push without a fetch asks for the status
     separately, so that a worker which seldom fetches still learns of the end and can report a signal.
@@ -243,8 +246,8 @@ class Client(BaseClient):
     def farewell(self, totals: WorkerTotals, out: Tensor, left_out: int = 0) -> tuple[Final, list[float]]:
         """Report that this worker has finished, wait for the others, and receive the final parameters into `out` [P].
 
-        `left_out` counts the examples that it skipped because a quorum ended the epoch.
-        Returns the reason for stopping and the errors of the epochs.
+        `left_out` counts the examples that the worker skipped because a quorum ended the epoch.
+        Returns the final header, which contains the stop code, and the error of each epoch.
         """
         for server in range(self.shards.owners):
             self.send_header(server, RequestHeader(Kind.FINISH, examples=left_out, taken=self._taken)).wait()
@@ -262,7 +265,7 @@ class Client(BaseClient):
         return final, errors.tolist()
 
     def _request_status(self, requests: list[Request], kind: Kind = Kind.STATUS, epoch: int = 0) -> PendingReply:
-        """Ask the first server for the task's status. The reply also waits for `requests`."""
+        """Ask the first server for the task's status. The returned reply also waits for `requests`."""
         answer = self._answer_type.room()
         header = RequestHeader(kind, version=epoch, taken=self._taken, stop=self._stop_reason)
         requests += [self.send_header(0, header), self._comm.irecv(answer, 0, Tag.STATUS)]

@@ -1,9 +1,9 @@
-"""What travels between a worker and a shard: pushes as they are encoded and received, and compressed fetches.
+"""Encoding and decoding of parameter-server messages: dense, compressed or factored pushes, and compressed fetches.
 
-Shards as differences from what a worker has: both sides keep a copy of what the worker was told.
-
-Yan 2019, "Gradient sparsification for asynchronous distributed training" (dual-way): parameters are dense, but what has
-changed since a worker's last fetch can be compressed. What an answer leaves out is still different at the next fetch.
+Fetches are compressed as in the dual-way method of Yan 2019, "Gradient sparsification for asynchronous distributed
+training". The parameters are dense, but their change since a worker's last fetch is compressible. Server and worker
+both keep a copy of the shard as the worker has received it. Any change that one answer drops remains in the difference
+for the next fetch.
 """
 
 from collections.abc import Callable, Sequence
@@ -31,16 +31,16 @@ from anabranch.strategies.parameter_server.vectors import (
 
 
 class Encoder:
-    """One worker's.
+    """One worker's encoder for pushes, which compresses them or replaces gradients with sufficient factors.
 
     Args:
-        codec: of what is pushed, and fetched, if it is compressed.
-        charge: told what encoding has cost, in updates of a weight, for worlds in which that takes virtual time.
-        push: whether factors are pushed in place of gradients, as the option of that name.
-        unsent: [P], what compressed pushes have left out so far, as steps; nothing if none are.
+        codec: Codec for pushes and fetches, or None without compression.
+        charge: Callback that receives the cost of encoding, in weight updates, so a simulation can advance its clock.
+        push: Whether gradients are sent dense or as sufficient factors, as in `--push`.
+        unsent: Initial compression residual [P], in units of weight change. None without compression.
 
     Attributes:
-        unsent: the same, which every push changes, in what is pushed.
+        unsent: Compression residual [P] (error feedback), in the units of the pushed tensors. Every push updates it.
     """
 
     def __init__(
@@ -52,24 +52,24 @@ class Encoder:
     ) -> None:
         self.codec = codec
         self._charge, self._push = charge, push
-        self.unsent, self._worth = torch.empty(0) if unsent is None else unsent, 1.0
+        self.unsent, self._step_scale = torch.empty(0) if unsent is None else unsent, 1.0
 
-    def price(self, worth: float) -> None:
-        """What is pushed is `worth` so long a step from now on; what was left out before keeps its own."""
-        if worth and worth != self._worth:
-            self.unsent.mul_(self._worth / worth)
-            self._worth = worth
+    def price(self, step_scale: float) -> None:
+        """Set the weight change per unit of future pushes, and rescale the residual so that its effect is unchanged."""
+        if step_scale and step_scale != self._step_scale:
+            self.unsent.mul_(self._step_scale / step_scale)
+            self._step_scale = step_scale
 
-    def chosen(self, factors: Sequence[SufficientFactors], shards: Partition, size: int) -> list[SufficientFactors]:
-        """Those that travel in place of gradients with numbers of `size` bytes."""
-        return chosen(factors, self._push, saves_for([(piece.start, piece.stop) for piece in shards.pieces], size))
+    def chosen(self, factors: Sequence[SufficientFactors], shards: Partition, itemsize: int) -> list[SufficientFactors]:
+        """Return the sufficient factors to send in place of dense gradients, whose elements have `itemsize` bytes."""
+        return chosen(factors, self._push, saves_for([(piece.start, piece.stop) for piece in shards.pieces], itemsize))
 
     def content(self, x: Tensor, piece: Piece, factors: Sequence[SufficientFactors]) -> tuple[list[Cut], Tensor]:
-        """What is pushed to a shard of `x` [P], with the cuts of the vectors in it."""
+        """Encode one shard of the update `x` [P]. Return the layout of its factor slices, and the payload."""
         cuts, message = encode(x, factors, piece.start, piece.stop) if factors else ([], x)
-        return cuts, message if cuts else self._compressed(x, piece)
+        return cuts, message if cuts else self._compress(x, piece)
 
-    def _compressed(self, x: Tensor, piece: Piece) -> Tensor:
+    def _compress(self, x: Tensor, piece: Piece) -> Tensor:
         part = slice(piece.start, piece.stop)
         if self.codec is None:
             return x[part]
@@ -80,34 +80,37 @@ class Encoder:
 
 
 class Mirror:
-    """What a worker was told of a shard [n], as the worker or the shard's server knows it. At first: nothing."""
+    """A copy of a shard [n] as one worker has received it, for delta compression of fetches.
+
+    The worker and the shard's server each keep one. It is empty before the first fetch.
+    """
 
     def __init__(self, codec: Codec) -> None:
         self._codec = codec
         self._copy: Tensor | None = None
 
     def encode(self, shard: Tensor) -> Tensor:
-        """As the server: the message that tells of `shard` [n], all of it at first."""
+        """Return the server's message for `shard` [n]: the full shard the first time, then a compressed delta."""
         if self._copy is None:
             self._copy = shard.clone()
             return self._copy.clone()
         message = room(self._codec, shard)
         self._codec.encode(difference := shard - self._copy, torch.zeros_like(shard), message)
-        self._add(message, difference)
+        self._apply_delta(message, difference)
         return message
 
     def room(self, out: Tensor) -> Tensor:
-        """As the worker: memory for the next message, `out` [n] itself at first."""
+        """Return the worker's receive buffer for the next fetch. The first fetch goes directly into `out` [n]."""
         return out if self._copy is None else room(self._codec, out)
 
     def decode(self, message: Tensor, out: Tensor) -> None:
-        """As the worker: `out` [n] becomes what `message` tells of."""
+        """Reconstruct the shard in `out` [n] from a `message` that the worker has fetched."""
         if self._copy is None:
             self._copy = out.clone()
         else:
-            out.copy_(self._add(message, out))
+            out.copy_(self._apply_delta(message, out))
 
-    def _add(self, message: Tensor, scratch: Tensor) -> Tensor:
+    def _apply_delta(self, message: Tensor, scratch: Tensor) -> Tensor:
         assert self._copy is not None
         self._codec.decode(message, scratch)
         return self._copy.add_(scratch)
@@ -115,12 +118,12 @@ class Mirror:
 
 @dataclass(frozen=True)
 class Pushed:
-    """A push to the weights from `start` on.
+    """A push to one shard as a server has received it, before decoding.
 
     Attributes:
-        message: its content: numbers, or the bytes of what they were made.
-        cuts: of the vectors in it.
-        start: the first weight.
+        message: Payload: dense values, or the bytes of their compressed or factored form.
+        cuts: Layout of the sufficient-factor slices in the payload.
+        start: Index of the shard's first weight.
     """
 
     message: Tensor
@@ -131,32 +134,36 @@ class Pushed:
     def receive(
         cls, comm: Communicator, source: int, cuts: int, start: int, out: Tensor, codec: Codec | None
     ) -> "Pushed":
-        """What `source` sends, with so many cuts, about as many weights as `out` [n] has; a plain push goes there."""
-        found: tuple[Cut, ...] = ()
+        """Receive a push to one shard from the rank `source`.
+
+        `cuts` is the number of factor slices in the push. `out` [n] has the shard's size, and directly receives a dense
+        uncompressed push.
+        """
+        slices: tuple[Cut, ...] = ()
         if cuts:
             numbers = torch.zeros(cuts, len(Cut.room()), dtype=torch.float64)
             comm.recv(numbers.view(-1), source, Tag.CUTS)
-            found = tuple(Cut.read(row) for row in numbers)
-            length = size(found, start, start + len(out), out.element_size())
+            slices = tuple(Cut.read(row) for row in numbers)
+            length = size(slices, start, start + len(out), out.element_size())
             message = torch.empty(length, dtype=torch.uint8, device=out.device)
         else:
             message = room(codec, out) if codec else out
         comm.recv(message, source, Tag.PAYLOAD)
-        return cls(message, found, start)
+        return cls(message, slices, start)
 
     def send(self, outbox: Outbox, to: int) -> None:
-        """Pass it on as it came."""
+        """Forward the push to the rank `to` without decoding it."""
         if self.cuts:
             outbox.send(torch.cat([cut.tensor() for cut in self.cuts]), to, Tag.CUTS)
         outbox.send(self.message, to, Tag.PAYLOAD)
 
     @property
     def effort(self) -> int:
-        """Of multiplying its vectors, in updates of a weight."""
+        """The cost of multiplying the push's sufficient factors, in weight updates."""
         return effort(self.cuts)
 
     def decode(self, out: Tensor, weights: Tensor, codec: Codec | None) -> None:
-        """Write it to `out` [n], about these `weights` [n]."""
+        """Decode the push into `out` [n]. The shard's `weights` [n] are needed for the L2 term of factored pushes."""
         if self.cuts:
             decode(self.message, self.cuts, self.start, weights, out)
         elif codec:

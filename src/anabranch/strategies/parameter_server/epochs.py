@@ -1,8 +1,9 @@
-"""The count of examples by which one rank ends an asynchronous task's epochs, the task itself, and saves.
+"""Epoch tracking, throughput measurement and end-of-task communication for asynchronous training.
 
-An epoch is as many examples as there are, whoever has used them: a fast worker goes over its shard more often than a
-slow one (Dean et al. 2012 divide the data likewise, and count what all replicas have done). Or a quorum ends it: see
-`quorum.py`.
+One rank counts the examples of all workers, ends the epochs and the task, and writes checkpoints. By default an epoch
+ends when the count has grown by the size of the training set, so a fast worker makes more passes over its data than a
+slow one. Dean et al. 2012 also partition the data and count the work of all replicas. Alternatively, a quorum of
+workers ends each epoch: see `quorum.py`.
 """
 
 import time
@@ -31,81 +32,81 @@ from anabranch.strategies.task import Task
 
 _COUNTED = ("stop", "used", "lost", "begun_by_dead", "applied_of_dead")
 Rest = Callable[[Callable[[], None], int, bool], None]
-"""Called where epochs end with what is to be done while the task's weights are the server's, how many of them end, and
-whether to save a checkpoint afterwards."""
+"""The callback that ends epochs. Its arguments are a function to call while the task holds the global weights, the
+number of epochs that end, and whether to write a checkpoint afterwards."""
 
 
 class EpochTracker(TaskTracker):
-    """Knows how far all workers of `task` are together, and ends its epochs.
+    """A tracker that counts the examples of all workers and ends the task's epochs.
 
     Args:
-        task: of this rank.
-        rest: brings the server's weights to the task.
-        gone: workers that died in earlier tasks.
-        quorum: ends the epochs in place of the count of examples.
+        task: This rank's task.
+        on_epoch_end: Callback that loads the global weights into the task and ends the epochs.
+        failed_earlier: Indices of the workers that failed in earlier tasks.
+        quorum: Quorum that ends the epochs in place of the example count.
 
     Attributes:
-        stop: as `TaskStatus`'s.
-        used: examples in the pushes that this server has applied.
-        lost: examples that workers had begun and not pushed when they died.
-        begun_by_dead: examples that workers which died had begun.
-        applied_of_dead: those of them that were pushed, and applied.
-        dead: those that have died, the `gone` among them.
+        stop: Stop code, as in `TaskStatus`.
+        used: Number of examples in the pushes that this server has applied.
+        lost: Number of examples that failed workers had drawn but not pushed.
+        begun_by_dead: Number of examples that failed workers had drawn.
+        applied_of_dead: Number of examples in the applied pushes of failed workers.
+        dead: Indices of all failed workers, including `failed_earlier`.
     """
 
     def __init__(
-        self, task: Task, rest: Rest, gone: frozenset[int] = frozenset(), quorum: Quorum | None = None
+        self, task: Task, on_epoch_end: Rest, failed_earlier: frozenset[int] = frozenset(), quorum: Quorum | None = None
     ) -> None:
         self.stop = FINISHED if task.is_done else 0
-        self.dead = gone
+        self.dead = failed_earlier
         self.used = self.lost = self.begun_by_dead = self.applied_of_dead = 0
-        self._task, self._rest, self._quorum = task, rest, quorum
-        self._counts = torch.zeros(4, dtype=torch.float64)  # examples, loss: now, and when the epoch began
-        task.keep("books", self._counts)  # as checkpoints call it
+        self._task, self._on_epoch_end, self._quorum = task, on_epoch_end, quorum
+        self._counts = torch.zeros(4, dtype=torch.float64)  # examples and loss now, then both at the epoch's start
+        task.keep("books", self._counts)  # the key in checkpoints
 
     @property
     def totals(self) -> tuple[int, float]:
-        """Examples that all workers have used, and the sum of their losses."""
+        """The number of examples that all workers have processed, and their summed loss."""
         return int(self._counts[0]), float(self._counts[1])
 
     def status(self) -> TaskStatus:
-        """How the task stands."""
+        """Return the current progress and stop code of the task."""
         return TaskStatus(int(self._counts[0]), self.stop, len(self.dead), self._task.epoch)
 
     def applied(self, examples: int, loss: float) -> None:
-        """So many more examples were used, with so great a sum of losses."""
+        """Add the `examples` and summed `loss` of an applied push to the totals."""
         self.used += examples
         self.count(int(self._counts[0]) + examples, float(self._counts[1]) + loss)
 
     def count(self, examples: int, loss: float) -> None:
-        """So many examples were used since the task began, with so great a sum of losses.
+        """Set the example count and summed loss since the start of the task, and end any completed epochs.
 
-        Where that ends several epochs at once, they share what was used equally.
+        If several epochs end at once, the examples are divided equally among them.
         """
         self._counts[0], self._counts[1] = examples, loss
         ended = min(examples // self._task.shard.total, self._task.stopping.limit) - self._task.epoch
-        if ended > 0 and not self._quorum and not self._task.is_done:  # after a signal, too: what is under way counts
-            self._end(ended)
+        if ended > 0 and not self._quorum and not self._task.is_done:  # pending pushes count even after a signal
+            self._end_epochs(ended)
         if (signal_number := self._task.signal()) and not self.stop:
             self.stopped(SIGNALLED + signal_number)
 
     def finished(self, worker: Worker, epoch: int) -> None:
-        """It waits for the end of `epoch`, which may have come meanwhile."""
+        """Count `worker` toward the quorum for `epoch`, unless that epoch has already ended."""
         if self._quorum and epoch == self._task.epoch:
             self._quorum.finished(worker.number)
 
     def settle(self) -> None:
-        """End the epoch if a quorum has finished."""
+        """End the epoch if a quorum of workers has finished it."""
         if self._quorum and self._quorum.reached and not self._task.is_done:
             self._task.note({LEFT_OUT: self._quorum.end()})
-            self._end(1)
+            self._end_epochs(1)
 
     def stopped(self, why: int) -> None:
-        """All should stop."""
+        """Set the stop code for all workers, unless one is already set."""
         self.stop = self.stop or why
 
     def died(self, worker: Worker) -> None:
-        """What it had begun and nobody has seen is lost."""
+        """Record that `worker` has failed, and count its drawn but unapplied examples as lost."""
         self.dead |= {worker.number}
         if self._quorum:
             self._quorum.died(worker.number)
@@ -113,21 +114,24 @@ class EpochTracker(TaskTracker):
         self.begun_by_dead += worker.taken
         self.applied_of_dead += worker.applied
 
-    def traffic(self, labours: Iterable[WorkerTotals], left_out: int) -> Traffic:
-        """What all came to, the living by their own words; they have `left_out` so many examples."""
-        labour = added(labours)
+    def traffic(self, worker_totals: Iterable[WorkerTotals], left_out: int) -> Traffic:
+        """Combine the statistics of the surviving workers with the tracker's counts for the failed ones.
+
+        `left_out` is the number of examples that the survivors skipped because a quorum ended the epoch.
+        """
+        totals = added(worker_totals)
         return Traffic(
-            computed=labour.computed + self.begun_by_dead,
-            pushed=labour.pushed + self.applied_of_dead,
+            computed=totals.computed + self.begun_by_dead,
+            pushed=totals.pushed + self.applied_of_dead,
             applied=self.used,
             lost=self.lost,
             dead=sorted(self.dead),
             left_out=None if self._quorum is None else left_out,
-            labour=labour,
+            labour=totals,
         )
 
     def account(self) -> dict[str, Any]:
-        """All that is counted, and how far the task is."""
+        """Return the tracker's counters, the quorum's state and the task's progress as JSON-compatible values."""
         return {name: getattr(self, name) for name in _COUNTED} | {
             "dead": sorted(self.dead),
             "counts": self._counts.tolist(),
@@ -136,7 +140,7 @@ class EpochTracker(TaskTracker):
         }
 
     def succeed(self, account: dict[str, Any]) -> None:
-        """Know all that another tracker's `account` tells."""
+        """Restore the counters, the quorum and the task's progress from another tracker's state."""
         for name in _COUNTED:
             setattr(self, name, account[name])
         self.dead |= set(account["dead"])
@@ -146,29 +150,29 @@ class EpochTracker(TaskTracker):
             self._quorum.succeed(account["quorum"])
 
     def lead(self) -> None:
-        """Count in the place of another one."""
+        """Make this rank the task's leader in place of a failed server."""
         self._task.lead()
 
-    def _end(self, epochs: int) -> None:
+    def _end_epochs(self, epochs: int) -> None:
         examples, loss = (self._counts[:2] - self._counts[2:]).tolist()
         self._counts[2:] = self._counts[:2]
-        due = self._task.checkpoint_due()
+        checkpoint_due = self._task.checkpoint_due()
 
         def conclude() -> None:
             for _ in range(epochs):
                 if not self._task.is_done and self._task.end_epoch(loss / examples, int(examples) // epochs):
                     self.stop = FINISHED
 
-        self._rest(conclude, epochs, due)
+        self._on_epoch_end(conclude, epochs, checkpoint_due)
 
 
 @dataclass(frozen=True)
 class Totals:
-    """Of one worker, since the task began.
+    """One worker's cumulative progress since the start of the task.
 
     Attributes:
-        examples: that it has used.
-        waiting: seconds in which it stood still for a fetch or a push.
+        examples: Number of examples that the worker has processed.
+        waiting: Seconds for which the worker was blocked on fetches and pushes.
     """
 
     examples: int
@@ -176,104 +180,107 @@ class Totals:
 
 
 class Paces:
-    """Differences between totals.
+    """A meter that converts cumulative counters into throughput and mean staleness per interval.
 
     Args:
-        clock: of the world, in seconds. Where it stands still real seconds are taken, and nothing is known of waiting.
+        clock: The backend's clock, in seconds. If it does not advance, wall-clock time is used and the waiting time is
+            unknown.
     """
 
     def __init__(self, clock: Callable[[], float]) -> None:
-        self._clock, self._at, self._real = clock, clock(), time.monotonic()
-        self._before: dict[int, Totals] = {}
-        self._ages = self._pushes = 0
+        self._clock, self._clock_time, self._wall_time = clock, clock(), time.monotonic()
+        self._previous: dict[int, Totals] = {}
+        self._staleness_sum = self._pushes = 0
 
     def since(self, totals: Mapping[int, Totals]) -> list[Throughput]:
-        """What each worker, by its number, did since the last call."""
-        at, real = self._clock(), time.monotonic()
-        told, by_clock = at - self._at, at > self._at
-        seconds = told if by_clock else real - self._real
-        self._at, self._real = at, real
-        found = []
-        for number, now in sorted(totals.items()):
-            before = self._before.get(number, Totals(0, 0.0))
-            waiting = min(max(now.waiting - before.waiting, 0.0), seconds) if by_clock else None
-            found.append(Throughput(number, now.examples - before.examples, seconds - (waiting or 0.0), waiting))
-        self._before = dict(totals)
-        return found
+        """Return each worker's throughput since the previous call, given cumulative `totals` by worker index."""
+        clock_time, wall_time = self._clock(), time.monotonic()
+        elapsed, clock_advanced = clock_time - self._clock_time, clock_time > self._clock_time
+        seconds = elapsed if clock_advanced else wall_time - self._wall_time
+        self._clock_time, self._wall_time = clock_time, wall_time
+        throughputs = []
+        for number, current in sorted(totals.items()):
+            before = self._previous.get(number, Totals(0, 0.0))
+            waiting = min(max(current.waiting - before.waiting, 0.0), seconds) if clock_advanced else None
+            throughputs.append(
+                Throughput(number, current.examples - before.examples, seconds - (waiting or 0.0), waiting)
+            )
+        self._previous = dict(totals)
+        return throughputs
 
-    def staleness(self, ages: int, pushes: int) -> float | None:
-        """Mean age of the pushes since the last call; so far there were `pushes`, with so great a sum of `ages`."""
-        older, more = ages - self._ages, pushes - self._pushes
-        self._ages, self._pushes = ages, pushes
-        return older / more if more else None
-
-
-# The end of a task: why it came, and what compressed pushes have left out.
-#
-# What workers' compressed pushes have left out, which the first rank has in the checkpoints of stops and ends for all.
-#
-# A worker that is killed takes it along, as it does the examples that it has not pushed.
+    def staleness(self, staleness_sum: int, pushes: int) -> float | None:
+        """Return the mean staleness since the previous call, given the cumulative staleness sum and push count."""
+        new_staleness, new_pushes = staleness_sum - self._staleness_sum, pushes - self._pushes
+        self._staleness_sum, self._pushes = staleness_sum, pushes
+        return new_staleness / new_pushes if new_pushes else None
 
 
 UNSENT = "unsent"
+"""The checkpoint key of the workers' compression residuals (error feedback).
+
+The first rank saves them when a task stops or ends. A killed worker's residual is lost, like its unpushed examples.
+"""
 
 
-def share_ending(task: Task, comm: Communicator, why: int) -> int:
-    """Give all ranks of `comm` the errors that rank 0's `task` has, and return rank 0's `why`. Collective."""
-    head = torch.tensor([why, len(task.errors)])
-    comm.broadcast(head, root=0)
+def share_ending(task: Task, comm: Communicator, stop_code: int) -> int:
+    """Broadcast rank 0's per-epoch errors into every rank's `task`, and return rank 0's stop code. Collective."""
+    header = torch.tensor([stop_code, len(task.errors)])
+    comm.broadcast(header, root=0)
     errors = torch.tensor(task.errors, dtype=torch.float64)
     if comm.rank != 0:
-        errors = torch.zeros(int(head[1]), dtype=torch.float64)
+        errors = torch.zeros(int(header[1]), dtype=torch.float64)
     comm.broadcast(errors, root=0)
     task.errors[:] = errors.tolist()
-    return int(head[0])
+    return int(header[0])
 
 
 def without_workers(task: Task, ranks: Iterable[int]) -> PeerLost:
-    """The error where all workers, of these `ranks`, have died, and the servers have saved what there was."""
+    """Return the error to raise after all workers (`ranks`) have failed and the servers have written a checkpoint."""
     return PeerLost(
         ranks,
-        f"no worker of {task.name} lives any more: start again with {flag('resume')}, which goes on from the "
-        "checkpoint that was just written.",
+        f"All workers have failed during {task.name}. A checkpoint was just written. Restart with {flag('resume')} to "
+        "continue from it.",
     )
 
 
-def handed_back(task: Task, comm: Communicator, numbers: Sequence[int]) -> Tensor:
-    """What this worker has to send of an earlier run, [P]. Collective.
+def handed_back(task: Task, comm: Communicator, worker_indices: Sequence[int]) -> Tensor:
+    """Distribute the compression residuals in rank 0's checkpoint, and return this worker's residual [P]. Collective.
 
-    There may have been more workers, or fewer.
+    The checkpoint may come from a run with more or fewer workers. Without saved residuals, the result is zero.
 
     Args:
-        task: of this rank.
-        comm: of all, the first of whom has the checkpoint.
-        numbers: of each rank among the workers; below 0 of a server.
+        task: This rank's task.
+        comm: Communicator of all ranks. Rank 0 holds the checkpoint.
+        worker_indices: Worker index of each rank. Negative for servers.
     """
-    comm, own = offstage(comm), torch.zeros_like(task.objective.weights)
-    saved = task.kept(UNSENT).get("", own[:0])  # [workers, P]
-    there = torch.tensor([len(saved)])
-    comm.broadcast(there, root=0)
-    workers = [rank for rank, number in enumerate(numbers) if number >= 0]
-    if int(there) and comm.rank == 0:
-        for place, rank in enumerate(workers):
-            comm.send(saved[place :: len(workers)].sum(0).to(own), rank, Tag.UNSENT)
-    elif int(there) and comm.rank in workers:
-        comm.recv(own, 0, Tag.UNSENT)
-    return own
+    comm, residual = offstage(comm), torch.zeros_like(task.objective.weights)
+    saved = task.kept(UNSENT).get("", residual[:0])  # [workers, P]
+    num_saved = torch.tensor([len(saved)])
+    comm.broadcast(num_saved, root=0)
+    workers = [rank for rank, number in enumerate(worker_indices) if number >= 0]
+    if int(num_saved) and comm.rank == 0:
+        for position, rank in enumerate(workers):
+            comm.send(saved[position :: len(workers)].sum(0).to(residual), rank, Tag.UNSENT)
+    elif int(num_saved) and comm.rank in workers:
+        comm.recv(residual, 0, Tag.UNSENT)
+    return residual
 
 
-def handed_in(comm: Communicator, workers: Sequence[int], own: Tensor) -> list[Tensor]:
-    """To the first rank, which is none of the `workers`, what each of them has not sent, [P]. Collective."""
+def handed_in(comm: Communicator, workers: Sequence[int], residual: Tensor) -> list[Tensor]:
+    """Gather the compression residuals [P] of `workers` on rank 0, which is a server. Collective.
+
+    Returns an empty list on the other ranks.
+    """
     comm = offstage(comm)
     if comm.rank in workers:
-        comm.send(own, 0, Tag.UNSENT)
-    found = [torch.empty_like(own) for _ in workers if comm.rank == 0]
-    for worker, room in zip(workers, found, strict=False):  # nothing elsewhere
-        comm.recv(room, worker, Tag.UNSENT)
-    return found
+        comm.send(residual, 0, Tag.UNSENT)
+    residuals = [torch.empty_like(residual) for _ in workers if comm.rank == 0]
+    for worker, buffer in zip(workers, residuals, strict=False):  # the list is empty except on rank 0
+        comm.recv(buffer, worker, Tag.UNSENT)
+    return residuals
 
 
-def keep_unsent(task: Task, unsent: Sequence[Tensor]) -> None:
-    """Have in the next checkpoints what each worker has not sent, [P]."""
-    if unsent:
-        task.keep_all("", {UNSENT: torch.stack(list(unsent))})
+def keep_unsent(task: Task, residuals: Sequence[Tensor]) -> None:
+    """Include the workers' compression residuals [P] in the task's next checkpoints."""
+    if residuals:
+        task.keep_all("", {UNSENT: torch.stack(list(residuals))})

@@ -1,4 +1,4 @@
-"""Where the parameters of an asynchronous strategy are."""
+"""The placement of an asynchronous strategy's global parameters, and the grouping of workers into shared replicas."""
 
 from dataclasses import dataclass, fields
 from typing import Any, Literal
@@ -19,15 +19,19 @@ from anabranch.utils.notices import notice
 
 @dataclass(frozen=True)
 class Hosting:
-    """Where the parameters are.
+    """The placement of the global parameters in asynchronous training.
 
     Attributes:
-        kind: "window": in windows of the workers themselves; "ranks": on ranks that serve and do nothing else;
-            "shared": in memory that all workers share.
-        servers: ranks that serve, before all workers.
-        placing: how shards find their owners.
-        reassign: whether the other workers take over the examples of one that died (with servers alone).
-        copies: of each shard, on as many servers, so that one of these may die.
+        kind: "window" shards the parameters over the workers, in one-sided MPI windows. "ranks" puts them on dedicated
+            server ranks. "shared" puts them in memory that all workers share.
+        servers: Number of dedicated server ranks. They precede the workers in rank order.
+        placing: Method of assigning shards to their owners, "contiguous" or "hashed".
+        reassign: Whether the surviving workers take over the examples of a failed worker. Requires server ranks.
+        copies: Replication factor: the number of servers that hold each shard. More than 1 tolerates server failures.
+
+    Example:
+        >>> Hosting.parse("ranks:2", copies=2)
+        Hosting(kind='ranks', servers=2, placing='contiguous', reassign=False, copies=2)
     """
 
     kind: Literal["window", "ranks", "shared"] = "window"
@@ -38,50 +42,55 @@ class Hosting:
 
     def __post_init__(self) -> None:
         if (self.kind == "ranks") != (self.servers > 0):
-            raise UsageError(f"{self.servers} server ranks do not go with {flag('server')} {self.kind}: try ranks:1.")
+            raise UsageError(
+                f"{flag('server')} {self.kind} cannot be combined with {self.servers} server ranks. "
+                f"Use {flag('server')} ranks:1 for one server rank, or {flag('server')} window for none."
+            )
         if self.reassign and self.kind != "ranks":
             raise UsageError(
-                f"{flag('reassign')} goes with {flag('server')} ranks:1 or more: without server ranks no run goes on "
-                "after a death."
+                f"{flag('reassign')} requires server ranks, because a run without them cannot survive a worker "
+                f"failure. Use {flag('server')} ranks:1 or more."
             )
 
         if self.copies < 1:
-            raise UsageError(f"{flag('copies')} {self.copies} would leave nothing of the parameters: use 1 or more.")
+            raise UsageError(f"{flag('copies')} must be at least 1, got {self.copies}.")
         if self.copies > max(1, self.servers):
             raise UsageError(
-                f"{flag('copies')} {self.copies} needs as many ranks that serve, and {flag('server')} {self} has "
-                f"{self.servers}: use {flag('server')} ranks:{self.copies}."
+                f"{flag('copies')} {self.copies} requires at least {self.copies} server ranks, but {flag('server')} "
+                f"{self} has {self.servers}. Use {flag('server')} ranks:{self.copies}."
             )
 
     def __repr__(self) -> str:
-        """By this text a stored run is known whose strategy a program gave: one copy is not mentioned."""
-        told = {field.name: getattr(self, field.name) for field in fields(self)}
+        """Format the fields, omitting `copies=1`. Stored runs identify a strategy object by this exact text."""
+        values = {field.name: getattr(self, field.name) for field in fields(self)}
         if self.copies == 1:
-            del told["copies"]
-        return f"Hosting({', '.join(f'{name}={value!r}' for name, value in told.items())})"
+            del values["copies"]
+        return f"Hosting({', '.join(f'{name}={value!r}' for name, value in values.items())})"
 
     def __str__(self) -> str:
         return f"ranks:{self.servers}" if self.kind == "ranks" else self.kind
 
     @classmethod
     def parse(cls, text: str, placing: Placing = "contiguous", *, reassign: bool = False, copies: int = 1) -> "Hosting":
-        """From "window" or "ranks:S".
+        """Parse a `--server` value: "window", or "ranks:S" for S server ranks.
 
         Raises:
-            UsageError: it is neither.
+            UsageError: If `text` has neither form.
         """
         kind, _, count = text.partition(":")
         if kind == "window" and not count:
             return cls("window", 0, placing, reassign, copies)
         if kind == "ranks" and count.isascii() and count.isdigit() and int(count) > 0:
             return cls("ranks", int(count), placing, reassign, copies)
-        raise UsageError(f"{flag('server')} {text} is neither window nor ranks:S with S servers, as in ranks:1.")
+        raise UsageError(
+            f"Invalid value {flag('server')} {text}. Use window, or ranks:S for S server ranks, such as ranks:1."
+        )
 
     def check(self, update: Update, compress: str = NONE, push: Push = GRADIENTS) -> None:
-        """Refuse an update that cannot be done there, or that cannot come compressed, or as vectors.
+        """Check that this parameter placement supports the given update type, compression and push format.
 
         Raises:
-            UsageError: naming what to use instead.
+            UsageError: If the combination is unsupported. The message names an alternative.
         """
         codec(compress)
         check_push(push, compress)
@@ -89,13 +98,13 @@ class Hosting:
             check_one_sided(update)
             if compress != NONE:
                 raise UsageError(
-                    f"{flag('compress')} {compress} needs a rank that decompresses, which {flag('server')} {self} has "
-                    f"not: use {flag('server')} ranks:1."
+                    f"{flag('compress')} {compress} requires a server rank to decompress pushes, but {flag('server')} "
+                    f"{self} has none. Use {flag('server')} ranks:1."
                 )
             if push != GRADIENTS:
                 raise UsageError(
-                    f"{flag('push')} {push} needs a rank that multiplies vectors, which {flag('server')} {self} has "
-                    f"not: use {flag('server')} ranks:1."
+                    f"{flag('push', push)} requires a server rank to rebuild gradients from their factors, but "
+                    f"{flag('server')} {self} has none. Use {flag('server')} ranks:1."
                 )
 
 
@@ -103,57 +112,59 @@ WINDOW = Hosting()
 
 
 def replica_option() -> Any:
-    """The field `workers_per_replica` of a strategy whose workers go at their own pace."""
-    return option(1, "workers of a node that train one copy of the parameters in its memory, without locks", least=1)
+    """Return the dataclass field for the `workers_per_replica` option of an asynchronous strategy."""
+    return option(1, "number of workers on a node that train one lock-free shared copy of the parameters", least=1)
 
 
 def check_replicas(workers: int, hosting: Hosting) -> None:
-    """Refuse replicas of several `workers` that have no servers to exchange with."""
+    """Raise `UsageError` if several `workers` are to share a model replica in a run without server ranks."""
     if workers > 1 and hosting.kind != "ranks":
         raise UsageError(
-            f"{flag('workers_per_replica')} {workers} needs ranks that serve the parameters to the replicas, which "
-            f"{flag('server')} {hosting} has not: use {flag('server')} ranks:1."
+            f"{flag('workers_per_replica')} {workers} requires server ranks, but {flag('server')} {hosting} has none. "
+            f"Use {flag('server')} ranks:1."
         )
 
 
-def find_neighbours(comm: Communicator, servers: int, most: int, initial_workers: int) -> Communicator | None:
-    """The workers of this rank's replica; None for a server, and for a worker that has one to itself. Collective.
+def find_neighbours(comm: Communicator, servers: int, group_size: int, initial_workers: int) -> Communicator | None:
+    """Return a communicator of the workers that share this rank's model replica. Collective.
 
-    A replica has `most` workers. Those that are left over on a node share one, too.
+    Returns None on a server, and on a worker that has a replica to itself. The workers left over on a node share a
+    smaller replica. Raises `Unsupported` if no two workers share memory.
 
     Args:
-        comm: all that live, the servers first.
-        servers: how many serve.
-        most: workers of a replica.
-        initial_workers: how many workers there were at first.
-
-    Raises:
-        Unsupported: no two workers share memory.
+        comm: Communicator of all surviving ranks, servers first.
+        servers: Number of server ranks.
+        group_size: Requested number of workers per replica.
+        initial_workers: Number of workers at the start of the run.
     """
-    if most == 1:
+    if group_size == 1:
         return None
-    workers, neighbours = comm.split(None if comm.rank < servers else 0), None
+    workers, group = comm.split(None if comm.rank < servers else 0), None
     if workers is not None:
         node = of_node(workers)
-        neighbours = node.split(node.rank // most)
-    size = neighbours.size if neighbours else 0
+        group = node.split(node.rank // group_size)
+    size = group.size if group else 0
     sizes = torch.zeros(comm.size, dtype=torch.int64)
     comm.allgather(torch.tensor([size]), sizes)
-    if comm.size == servers + initial_workers:  # where some have died others may well be left alone
-        _check_sizes(sizes[servers:], most, tells=comm.rank == 0)
-    return neighbours if size > 1 else None
+    if comm.size == servers + initial_workers:  # after failures, groups are expected to be smaller
+        _check_sizes(sizes[servers:], group_size, warn=comm.rank == 0)
+    return group if size > 1 else None
 
 
-def _check_sizes(sizes: Tensor, most: int, *, tells: bool) -> None:
-    """Refuse replicas of one worker each, and tell of smaller ones; `sizes` [workers] are those of every one's."""
+def _check_sizes(sizes: Tensor, group_size: int, *, warn: bool) -> None:
+    """Raise if no worker shares its replica, and warn about replicas with fewer than `group_size` workers.
+
+    `sizes` [workers] contains the size of each worker's replica group.
+    """
     if len(sizes) > 1 and int(sizes.max()) == 1:
         raise Unsupported(
-            f"{flag('workers_per_replica')} {most} needs workers that share memory, and here no two do: start {most} "
-            "or more on each node, with their weights on CPUs, or leave it out."
+            f"{flag('workers_per_replica')} {group_size} requires workers that share memory, but no two workers do. "
+            f"Start at least {group_size} workers per node with their weights on the CPU, or remove "
+            f"{flag('workers_per_replica')}."
         )
-    if tells and int(sizes.min()) < most:
-        replicas, smaller = (round(float((1 / part).sum())) for part in (sizes, sizes[sizes < most]))
+    if warn and int(sizes.min()) < group_size:
+        replicas, smaller = (round(float((1 / subset).sum())) for subset in (sizes, sizes[sizes < group_size]))
         notice(
-            f"fewer than {most} workers in {smaller} of {replicas} replicas, for the workers of a node are no multiple "
-            "of that."
+            f"{smaller} of {replicas} replicas have fewer than {group_size} workers, because the number of workers "
+            f"on a node is not a multiple of {group_size}."
         )

@@ -1,4 +1,4 @@
-"""Who takes part in a task whose shards have copies, and how its survivors meet."""
+"""Membership of a task with replicated shards, and collective operations that are retried after rank failures."""
 
 import json
 from collections.abc import Callable
@@ -19,23 +19,23 @@ from anabranch.strategies.parameter_server.replicated.replication import Snapsho
 from anabranch.strategies.task import Task
 
 SNAPSHOT = "copies."
-"""Where checkpoints have what the update rule keeps."""
+"""The key prefix under which checkpoints store the servers' optimizer state."""
 
 T = TypeVar("T")
 
 
 @dataclass(frozen=True)
 class Membership:
-    """The ranks when the task begins, servers first.
+    """The ranks that take part in a task, servers first, and the state from which they start.
 
     Attributes:
-        comm: of them.
-        numbers: of each rank among the workers; below 0 of a server.
-        names: the ranks that they have elsewhere in the run, by which they are told of.
-        account: of the first rank's tracker, which may come from a checkpoint.
-        snapshot: likewise, of what the update rule keeps.
-        neighbours: the workers with which this one shares its replica, if it does.
-        unsent: what this worker's compressed pushes have left out, [P]; None where none are.
+        comm: Communicator of these ranks.
+        numbers: Worker index of each rank. Negative for servers.
+        original_ranks: Each rank's number in the whole run, for use in messages.
+        tracker_state: State of the first rank's epoch tracker, which may come from a checkpoint.
+        snapshot: Optimizer state of the first rank, which may come from a checkpoint.
+        replica_group: Workers that share this worker's model replica, or None.
+        unsent: This worker's compression residual [P], or None without compression.
     """
 
     comm: Communicator
@@ -48,70 +48,70 @@ class Membership:
 
     @property
     def servers(self) -> int:
-        """How many serve."""
+        """The number of server ranks."""
         return sum(number < 0 for number in self.numbers)
 
 
-def rendezvous(task: Task, alive: Communicator, name: int, plan: Plan) -> Membership:
-    """Find out who is there, who shares a replica, and where the first rank stands. Collective.
+def rendezvous(task: Task, alive: Communicator, original_rank: int, plan: Plan) -> Membership:
+    """Agree on the surviving servers and workers, their replica groups and the starting state. Collective.
 
-    Raises:
-        PeerLost: no server is there, or no worker.
+    The starting state is that of the first rank. Raises `PeerLost` if no server or no worker has survived.
     """
-    found = torch.zeros(alive.size, 2, dtype=torch.int64)
-    alive.allgather(torch.tensor([task.shard.rank, name]), found.view(-1))
-    numbers, names = found.t().tolist()
-    serving = sum(number < 0 for number in numbers)
-    if serving in (0, alive.size):
-        raise PeerLost([], who="every worker" if serving else "every server")
+    gathered = torch.zeros(alive.size, 2, dtype=torch.int64)
+    alive.allgather(torch.tensor([task.shard.rank, original_rank]), gathered.view(-1))
+    numbers, original_ranks = gathered.t().tolist()
+    servers = sum(number < 0 for number in numbers)
+    if servers in (0, alive.size):
+        raise PeerLost([], who="every worker" if servers else "every server")
     w = task.objective.weights
     if alive.rank == 0:
-        task.lead()  # it may not be the rank that was the first in the task before
-    mine = json.dumps(EpochTracker(task, lambda *_: None).account()) if alive.rank == 0 else ""
-    account, snapshot = json.loads(share_text(alive, mine)), Snapshot(len(w), task.kept(SNAPSHOT))
-    if account["task"]["steps"]:
+        task.lead()  # another rank may have been the leader in the previous task
+    local_state = json.dumps(EpochTracker(task, lambda *_: None).account()) if alive.rank == 0 else ""
+    tracker_state, snapshot = json.loads(share_text(alive, local_state)), Snapshot(len(w), task.kept(SNAPSHOT))
+    if tracker_state["task"]["steps"]:
         share_tensors(alive, [w])
         snapshot = Snapshot(len(w), Payload.pack({}, snapshot.tensors, w.device).broadcast(alive).tensors())
-    neighbours = find_neighbours(alive, serving, plan.workers_per_replica, task.shard.size)
+    replica_group = find_neighbours(alive, servers, plan.workers_per_replica, task.shard.size)
     unsent = handed_back(task, alive, numbers) if plan.compresses else None
-    return Membership(alive, numbers, names, account, snapshot, neighbours, unsent)
+    return Membership(alive, numbers, original_ranks, tracker_state, snapshot, replica_group, unsent)
 
 
-def by_first(comm: Communicator, work: Callable[[], T]) -> T | None:
-    """What `work` returns on the first survivor of `comm`; None elsewhere. Collective.
+def by_first(comm: Communicator, fn: Callable[[], T]) -> T | None:
+    """Call `fn` on the first surviving rank of `comm`, and return its result there and None elsewhere. Collective.
 
-    If it dies over it the next one does it again.
+    If that rank fails during the call, the next survivor calls `fn` again.
     """
-    done = list[T]()
+    results = list[T]()
 
-    def act(alive: Communicator) -> None:
-        if alive.rank == 0 and not done:
-            done.append(work())
+    def call_on_first(alive: Communicator) -> None:
+        if alive.rank == 0 and not results:
+            results.append(fn())
 
-    together(comm, act)
-    return done[0] if done else None
+    together(comm, call_on_first)
+    return results[0] if results else None
 
 
-def together(comm: Communicator, act: Callable[[Communicator], T]) -> T:
-    """What `act` returns that all survivors of `comm` do, done anew until nobody has died over it. Collective.
+def together(comm: Communicator, fn: Callable[[Communicator], T]) -> T:
+    """Call `fn` on all surviving ranks of `comm`, retrying until no rank fails during the call. Collective.
 
-    Some ranks may have ended `act` well when others could not. So all look who is left, which they find alike: where
-    nobody is missing, nobody has failed.
+    `fn` receives the communicator of the survivors, and its result is returned. A failure may let some ranks complete
+    `fn` and not others, so all ranks shrink the communicator afterwards. They all get the same size, and an unchanged
+    size means that no rank has failed.
     """
     if Feature.FAILURES not in comm.provides:
-        return act(comm)
+        return fn(comm)
     alive = comm.shrink()
     while True:
-        found, failure = list[T](), None
+        results, failure = list[T](), None
         try:
-            found.append(act(alive))
+            results.append(fn(alive))
         except AllCopiesLost:
-            raise  # the others wait for what nobody has
-        except PeerLost as lost:
-            failure = lost
+            raise  # retrying cannot recover a lost shard
+        except PeerLost as error:
+            failure = error
         after = alive.shrink()
         if after.size == alive.size:
             if failure is not None:
                 raise failure
-            return found[0]
+            return results[0]
         alive = after

@@ -39,14 +39,14 @@ class Tag(IntEnum):
 
 
 class Kind(IntEnum):
-    """The kinds of request."""
+    """The type of a request to a parameter server."""
 
     FETCH = 0
     PUSH = 1
-    ROSTER = 2  # which workers have failed?
+    ROSTER = 2  # ask which workers have failed
     FINISH = 3  # this worker has finished the task
     GATHER = 4  # from the first server to the others: gather all shards; `version` is the next epoch
-    STATUS = 5  # an answer header without weights
+    STATUS = 5  # ask for an answer header without weights
     WAIT = 6  # this worker has finished its pass: answer like STATUS when the epoch `version` has ended
     SAVE = 7  # like GATHER, and write a checkpoint
     CLOSE = 8  # from the first server to the others: all workers have finished
@@ -54,18 +54,18 @@ class Kind(IntEnum):
 
 @dataclass(frozen=True)
 class RequestHeader(Numbers):
-    """The first message of a request.
+    """The first message of every request to a parameter server.
 
     Attributes:
-        kind: a `Kind`.
-        piece: the index of the shard.
-        version: the shard version from which a push was computed.
-        examples: the examples in a push. In FINISH, the examples that the worker has skipped.
-        loss: the loss, summed over the examples of a push.
-        taken: the examples that the worker has started since the start of the task.
+        kind: Type of the request, a `Kind`.
+        piece: Index of the shard.
+        version: Shard version from which a push was computed.
+        examples: Number of examples in a push. In FINISH, the number that the worker has skipped.
+        loss: Loss summed over the examples of a push.
+        taken: Number of examples that the worker has drawn since the start of the task.
         stop: 128 plus the number of a signal that the worker has received, or 0.
-        waiting: the seconds for which the worker was blocked since its last push.
-        cuts: the number of factor slices in a push (`vectors.py`), whose layout precedes the data. 0 for a gradient.
+        waiting: Seconds for which the worker was blocked since its last push.
+        cuts: Number of sufficient-factor slices in a push, whose layout precedes the data. 0 for a dense gradient.
     """
 
     kind: int
@@ -84,10 +84,10 @@ class Answer(Numbers):
     """The header of a server's answer.
 
     Attributes:
-        version: the version of the fetched shard. Meaningless in other answers.
-        examples: the examples that all workers have used since the start of the task.
-        stop: the reason to stop, or 0.
-        deaths: the number of failed workers.
+        version: Version of the fetched shard. Meaningless in other answers.
+        examples: Number of examples that all workers have processed since the start of the task.
+        stop: Stop code (see `TaskStatus`), or 0 to continue.
+        deaths: Number of failed workers.
     """
 
     version: int
@@ -108,10 +108,12 @@ class Answer(Numbers):
 
 @dataclass(frozen=True)
 class EpochAnswer(Answer):
-    """An answer header with the epoch, which does not follow from the examples if a quorum ends epochs.
+    """An answer header that also contains the epoch.
+
+    When a quorum of workers ends the epochs, the epoch cannot be derived from the example count.
 
     Attributes:
-        epoch: the number of completed epochs.
+        epoch: Number of completed epochs.
     """
 
     epoch: int
@@ -129,17 +131,17 @@ class EpochAnswer(Answer):
 
 @dataclass(frozen=True)
 class Final(Numbers):
-    """The answer to FINISH: the reason for stopping, and the number of epochs whose errors follow."""
+    """The header of a server's last answer to a worker: the stop code, and the number of epoch errors that follow."""
 
     stop: int
     epochs: int
 
 
 class Outbox:
-    """One rank's sends in flight. It never blocks, and records failed receivers instead of raising.
+    """One rank's pending non-blocking sends. Failed receivers are recorded instead of raising an error.
 
     Attributes:
-        lost: the ranks that are known to have failed.
+        lost: Ranks that are known to have failed.
     """
 
     def __init__(self, comm: Communicator) -> None:
@@ -172,7 +174,7 @@ def packed(buffers: Sequence[Tensor]) -> Tensor:
 
 
 def unpack(memory: Tensor, buffers: Sequence[Tensor]) -> None:
-    """Copy the result of `packed` back into `buffers`."""
+    """Copy the byte tensor `memory`, created by `pack_buffers`, back into `buffers`."""
     parts = memory.split_with_sizes([buffer.nbytes for buffer in buffers])
     for buffer, part in zip(buffers, parts, strict=True):
         buffer.copy_(part.clone().view(buffer.dtype).view(buffer.shape))  # the clone is aligned for the dtype

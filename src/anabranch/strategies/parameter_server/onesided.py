@@ -1,18 +1,15 @@
-"""A parameter server without servers: every worker owns shards in a window, which the others reach one-sided.
+"""A parameter server without server ranks: workers hold the shards and access each other's with one-sided MPI.
 
-As Ma 2014, Algorithm 4, has it: MPI_Get fetches, MPI_Put or MPI_Accumulate pushes, and no owner does anything. So it is
-the worker who pushes that does what a server would do, on the owner's memory, with operations that are atomic for each
-element. Plain SGD is one addition of -η g. Adagrad adds g² to the sums of squares, which gives their values before, and
-from these adds the step: every push sees the sums of all pushes that came before it on that element, its own included.
+As in Ma 2014, Algorithm 4, MPI_Get fetches, MPI_Put or MPI_Accumulate pushes, and the owner of a shard is passive. The
+pushing worker therefore applies the update itself, with operations that are atomic per element. Plain SGD is one
+addition of -η g. Adagrad adds g² to the sums of squares, receives their previous values, and computes its step from
+them. Each push thus sees the sums of all earlier pushes to that element, plus its own.
 
-Beside the weights there are, at every owner, a version for each of its shards, and at rank 0 the counts of the task:
-examples used, their losses, and whether to stop. In a simulated world whose messages are free, rank 0 has the versions,
-too, and one exchange tells them all: a turn for each shard would take most of the simulation's time.
+Every owner also holds a version counter for each of its shards. Rank 0 holds the task's example count, losses and stop
+code. In a simulation with zero-cost messages, rank 0 holds all versions too, so that one operation reads them all.
+Switching between ranks for every shard would dominate the simulation's running time.
 
-Memory that all workers read and write at once, without locks or atomic operations: what Hogwild runs on.
-
-Niu, Recht, Ré & Wright 2011: an addition may be lost when two workers write to one element at a time, which does little
-harm where steps are small. It has the methods of a window, so that all else is as with windows.
+For Hogwild, `SharedMemoryWindow` replaces the window of the weights with lock-free shared memory.
 """
 
 import time
@@ -31,41 +28,41 @@ from anabranch.strategies.parameter_server.partition import Partition
 from anabranch.strategies.parameter_server.transport import PushInfo, TaskStatus
 from anabranch.strategies.parameter_server.update import Add, Descend, Put, RateSchedule, Update
 
-EPSILON = 1e-10  # of torch.optim.Adagrad
-EXAMPLES, STOP, VERSIONS = 0, 1, 2  # places in the counters; the versions of shards come last
-FIGURES = 5  # that rank 0 has of every rank
+EPSILON = 1e-10  # the default of torch.optim.Adagrad
+EXAMPLES, STOP, VERSIONS = 0, 1, 2  # indices into the counters; the shard versions come last
+FIGURES = 5  # statistics that rank 0 holds for each rank
 
 
 def check_one_sided(update: Update) -> None:
-    """Refuse an update that cannot be put together from additions."""
+    """Raise `UsageError` if the optimizer cannot be expressed as one-sided additions. Plain SGD and Adagrad can."""
     if not isinstance(update, Descend):
         return
     rule = update.rule
     if rule.name == "adagrad" or rule.is_plain:
         return
-    what = "sgd with momentum" if rule.name == "sgd" else rule.name
+    name = "sgd with momentum" if rule.name == "sgd" else rule.name
     raise UsageError(
-        f"shared windows can only add, which does for sgd without momentum and for adagrad, not for {what}: "
-        f"use {flag('momentum')} 0 {flag('early_momentum')} 0 or {flag('optimizer')} adagrad, or {flag('server')} "
-        "ranks:1."
+        f"The optimizer {name} requires a server rank, because one-sided windows and shared memory support only sgd "
+        f"without momentum and adagrad. Use {flag('server')} ranks:1, {flag('optimizer')} adagrad, or sgd with "
+        f"{flag('momentum')} 0 {flag('early_momentum')} 0."
     )
 
 
 class OneSided:
-    """One worker's way to the shards: see `anabranch.strategies.parameter_server.transport.Transport`.
+    """A worker's `Transport` that fetches and pushes parameter shards through one-sided MPI windows.
 
     Args:
-        shards: how the parameters [P] are cut, over all ranks.
-        update: what a push does.
-        weights: a window over the shards.
-        squares: likewise, of Adagrad's sums of squares, where they are wanted.
-        counters: int64: the task's counts and the shards' versions.
-        accounts: float64, at rank 0: of every rank the sum of its examples' losses, and the other `FIGURES`.
-        rank: this one.
-        ranks: how many.
-        total: examples in an epoch.
-        limit: the most epochs.
-        free: whether messages take no time.
+        shards: Partition of the parameters [P] over all ranks.
+        update: Operation that applies a push to the parameters.
+        weights: Window of the sharded weights.
+        squares: Window of Adagrad's sharded sums of squares, or None for other optimizers.
+        counters: Window (int64) of the example count, the stop code and the shard versions.
+        stats: Window (float64) on rank 0 with `STATS_PER_RANK` statistics for each rank.
+        rank: This worker's rank.
+        ranks: Number of ranks.
+        total: Number of examples in an epoch.
+        limit: Maximum number of epochs.
+        free_messages: Whether this is a simulation in which messages take no time.
     """
 
     def __init__(
@@ -75,152 +72,167 @@ class OneSided:
         weights: Window,
         squares: Window | None,
         counters: Window,
-        accounts: Window,
+        stats: Window,
         rank: int,
         ranks: int,
         total: int,
         limit: int,
-        free: bool,
+        free_messages: bool,
     ) -> None:
         self.status, self.staleness = TaskStatus(), Counter[int]()
         self.fetched_bytes = self.pushed_bytes = 0
         self._shards, self._update = shards, update
         self._total, self._limit = total, limit
-        self._weights, self._squares, self._counters, self._accounts = weights, squares, counters, accounts
-        self._ranks, self._place = ranks, rank * FIGURES
-        self._first = rank  # the shard that is put first
-        self._ages = [0.0, 0.0]  # sum of ages and landed pushes, not told yet
-        self._free = free
-        self._course = RateSchedule(update.rule) if isinstance(update, Descend) else None
+        self._weights, self._squares, self._counters, self._stats = weights, squares, counters, stats
+        self._ranks, self._stats_offset = ranks, rank * FIGURES
+        self._first_shard = rank  # index of the shard that `Put` writes first
+        self._unreported_staleness = [
+            0.0,
+            0.0,
+        ]  # staleness sum and count of the completed shard pushes not yet reported to rank 0
+        self._free_messages = free_messages
+        self._schedule = RateSchedule(update.rule) if isinstance(update, Descend) else None
 
-    def start_fetch(self, out: Tensor, taken: int) -> "_Fetching":  # noqa: ARG002 - nobody else needs to know
-        """Get the parameters into `out` [P]."""
+    def start_fetch(self, out: Tensor, taken: int) -> "_PendingFetch":  # noqa: ARG002 - only servers track it
+        """Start fetching the parameters into `out` [P]."""
         self.fetched_bytes += out.nbytes
-        versions = self._versions(0)  # first: never too new
+        versions = self._versions(0)  # read first, so that the versions are never newer than the weights
         gets = [self._weights.start_get(piece.owner, part, piece.offset) for piece, part in self._shards.cut(out)]
-        self._listen(0)
-        return _Fetching(gets, versions)
+        self._sync_status(0)
+        return _PendingFetch(gets, versions)
 
     def start_push(
         self,
         x: Tensor,
         versions: Sequence[int],
         note: PushInfo,
-        factors: Sequence[SufficientFactors] = (),  # noqa: ARG002 - nobody is there who multiplies
+        factors: Sequence[SufficientFactors] = (),  # noqa: ARG002 - only servers can multiply factors
     ) -> Request:
-        """Do to the owners' memories what a server would do with `x` [P]."""
+        """Start applying the update `x` [P] directly to the shards in their owners' windows."""
         self.pushed_bytes += x.nbytes
-        rate = self._rate()  # of the epoch that these examples belong to, which they may end
+        rate = self._get_learning_rate()  # read before counting these examples, which may end their epoch
         if note.examples:
-            told = torch.tensor([note.loss, note.examples, note.waiting, *self._ages], dtype=torch.float64)
-            self._accounts.accumulate(0, told, self._place)
-            self._ages = [0.0, 0.0]
-        self._listen(note.examples)
+            stats = torch.tensor(
+                [note.loss, note.examples, note.waiting, *self._unreported_staleness], dtype=torch.float64
+            )
+            self._stats.accumulate(0, stats, self._stats_offset)
+            self._unreported_staleness = [0.0, 0.0]
+        self._sync_status(note.examples)
         match self._update:
             case Put():
                 parts = deque(self._shards.cut(x))
-                if self._free:  # all go in lockstep: else the same worker would always write last, and undo all others
-                    self._first += 1
-                    parts.rotate(-self._first)
+                if (
+                    self._free_messages
+                ):  # workers run in lockstep, so without rotation the same one would overwrite all others
+                    self._first_shard += 1
+                    parts.rotate(-self._first_shard)
                 for piece, part in parts:
                     self._weights.put(piece.owner, part, piece.offset)
                 requests: list[Request] = []
             case Add():
-                requests = self._add(x)
+                requests = self._start_accumulate(x)
             case Descend(rule):
-                requests = self._add(self._adagrad(x, rate) if rule.name == "adagrad" else x.mul_(-rate))
-        return _Pushing(self, requests, versions)
+                requests = self._start_accumulate(
+                    self._compute_adagrad_step(x, rate) if rule.name == "adagrad" else x.mul_(-rate)
+                )
+        return _PendingPush(self, requests, versions)
 
     def snapshot(self, out: Tensor, squares: Tensor | None) -> None:
-        """All weights as they are now, into `out` [P], and the sums of squares where there are any."""
+        """Read the current weights into `out` [P], and Adagrad's sums of squares, if any, into `squares`."""
         for piece, part in self._shards.cut(out):
             self._read(self._weights, piece.owner, part, piece.offset)
             if self._squares is not None and squares is not None:
                 self._read(self._squares, piece.owner, squares[piece.start : piece.stop], piece.offset)
 
     def used(self) -> tuple[int, float]:
-        """Examples used by all, and the sum of their losses."""
+        """Return the number of examples that all workers have processed, and their summed loss."""
         loss = float(self.accounts()[:, 0].sum())
         examples = torch.empty(1, dtype=torch.int64)
         self._read(self._counters, 0, examples, EXAMPLES)
         return int(examples), loss
 
     def accounts(self) -> Tensor:
-        """[ranks, FIGURES] float64: loss, examples, seconds of waiting, ages of shards' pushes, and their number."""
+        """Return the cumulative statistics of all ranks as a float64 tensor [ranks, 5].
+
+        The columns are loss, examples, seconds blocked, summed staleness of shard pushes, and number of shard pushes.
+        """
         out = torch.zeros(self._ranks * FIGURES, dtype=torch.float64)
-        self._read(self._accounts, 0, out, 0)
+        self._read(self._stats, 0, out, 0)
         return out.view(-1, FIGURES)
 
     def wish(self, why: int) -> None:
-        """Have everybody stop. Wishes add up: that they are not 0 is what counts."""
+        """Ask all workers to stop. Concurrent stop codes are summed, so only a nonzero value is meaningful."""
         if not self.status.stop:
             self._counters.fetch_add(0, STOP, why)
-            self._listen(0)
+            self._sync_status(0)
 
     def landed(self, versions: Sequence[int]) -> None:
-        """A push, computed from shards of these versions, has reached all of them."""
-        ages = [now - base for now, base in zip(self._versions(1), versions, strict=True)]
-        self.staleness.update(ages)
-        self._ages = [self._ages[0] + sum(ages), self._ages[1] + len(ages)]
+        """Increment the shard versions after a completed push, and record its staleness relative to `versions`."""
+        staleness = [now - base for now, base in zip(self._versions(1), versions, strict=True)]
+        self.staleness.update(staleness)
+        self._unreported_staleness = [
+            self._unreported_staleness[0] + sum(staleness),
+            self._unreported_staleness[1] + len(staleness),
+        ]
 
-    def _add(self, x: Tensor) -> list[Request]:
+    def _start_accumulate(self, x: Tensor) -> list[Request]:
         return [self._weights.start_accumulate(piece.owner, part, piece.offset) for piece, part in self._shards.cut(x)]
 
-    def _adagrad(self, x: Tensor, rate: float) -> Tensor:
-        """The step that Adagrad takes with the gradient `x` [P], whose squares are put to the others'."""
+    def _compute_adagrad_step(self, x: Tensor, rate: float) -> Tensor:
+        """Add the squared gradient `x` [P] to the global sums of squares, and return the Adagrad step in `x`."""
         assert self._squares is not None
-        own = x * x
+        squared = x * x
         sums = torch.empty_like(x)
         for piece in self._shards.pieces:
             part = slice(piece.start, piece.stop)
-            self._squares.get_accumulate(piece.owner, own[part], sums[part], piece.offset)
-        return x.mul_(-rate).div_(sums.add_(own).sqrt_().add_(EPSILON))
+            self._squares.get_accumulate(piece.owner, squared[part], sums[part], piece.offset)
+        return x.mul_(-rate).div_(sums.add_(squared).sqrt_().add_(EPSILON))
 
-    def _rate(self) -> float:
-        epoch = min(self.status.examples // self._total, self._limit - 1)  # what comes after the last one belongs to it
-        return self._course.at(epoch) if self._course else 0.0
+    def _get_learning_rate(self) -> float:
+        epoch = min(self.status.examples // self._total, self._limit - 1)  # surplus examples count as the last epoch
+        return self._schedule.at(epoch) if self._schedule else 0.0
 
-    def _listen(self, examples: int) -> None:
-        """Count `examples`, and hear how the task stands."""
-        if self._free:
+    def _sync_status(self, examples: int) -> None:
+        """Add `examples` to the global example count, and refresh `status` from rank 0's counters."""
+        if self._free_messages:
             before, stop = self._count(torch.tensor([examples, 0]), EXAMPLES)
         else:
             before, stop = self._counters.fetch_add(0, EXAMPLES, examples), self._counters.fetch_add(0, STOP, 0)
         self.status = TaskStatus(before + examples, stop)
 
     def _read(self, window: Window, owner: int, out: Tensor, start: int) -> None:
-        if self._free:
-            window.start_get(owner, out, start).wait()  # which gives nobody else a turn
+        if self._free_messages:
+            window.start_get(owner, out, start).wait()  # unlike `get`, this does not yield to other simulated ranks
         else:
             window.get(owner, out, start)
 
-    def _versions(self, more: int) -> list[int]:
-        """Add `more` to those of all shards; return what they were."""
+    def _versions(self, increment: int) -> list[int]:
+        """Add `increment` to the version of every shard, and return the previous versions."""
         pieces = self._shards.pieces
-        if self._free:
-            return self._count(torch.full([len(pieces)], more), VERSIONS)
-        return [self._counters.fetch_add(piece.owner, VERSIONS + piece.slot, more) for piece in pieces]
+        if self._free_messages:
+            return self._count(torch.full([len(pieces)], increment), VERSIONS)
+        return [self._counters.fetch_add(piece.owner, VERSIONS + piece.slot, increment) for piece in pieces]
 
-    def _count(self, more: Tensor, place: int) -> list[int]:
-        """Add `more` to the counters of rank 0 from `place` on; return what they were."""
-        before = torch.empty_like(more)
-        self._counters.get_accumulate(0, more, before, place)
+    def _count(self, increments: Tensor, start: int) -> list[int]:
+        """Add `increments` to rank 0's counters from index `start`, and return their previous values."""
+        before = torch.empty_like(increments)
+        self._counters.get_accumulate(0, increments, before, start)
         counts: list[int] = before.tolist()
         return counts
 
 
-class _Fetching(Every):
+class _PendingFetch(Every):
     def __init__(self, requests: Sequence[Request], versions: Sequence[int]) -> None:
         super().__init__(requests)
         self.versions = versions
 
 
-class _Pushing(Every):
-    """A push on its way, which makes new versions when it has landed."""
+class _PendingPush(Every):
+    """A pending one-sided push, which increments the shard versions once it is seen to be complete."""
 
-    def __init__(self, way: OneSided, requests: Sequence[Request], versions: Sequence[int]) -> None:
+    def __init__(self, transport: OneSided, requests: Sequence[Request], versions: Sequence[int]) -> None:
         super().__init__(requests)
-        self._way, self._versions, self._counted = way, versions, False
+        self._transport, self._versions, self._counted = transport, versions, False
 
     def done(self) -> bool:
         if super().done():
@@ -234,7 +246,7 @@ class _Pushing(Every):
     def _count(self) -> None:
         if not self._counted:
             self._counted = True
-            self._way.landed(self._versions)
+            self._transport.landed(self._versions)
 
 
 @contextmanager
@@ -249,66 +261,72 @@ def opened(
     used: tuple[int, float],
     memory: Tensor | None = None,
 ) -> Iterator[OneSided]:
-    """The shards in windows over all ranks of `comm`. Collective.
+    """Create the MPI windows that hold the parameter shards, and yield this rank's transport to them. Collective.
 
     Args:
-        comm: everybody.
-        shards: how the parameters are cut.
-        update: what a push does.
-        weights: [P] at the start, equal on all ranks.
-        squares: [P] of Adagrad at the start, equal on all ranks; None without it.
-        total: examples in an epoch.
-        limit: the most epochs.
-        used: examples before, and the sum of their losses; equal on all ranks.
-        memory: [P] that all ranks share, if the weights are to lie there and not in a window.
+        comm: Communicator of all ranks.
+        shards: Partition of the parameters over these ranks.
+        update: Operation that applies a push to the parameters.
+        weights: Initial weights [P], equal on all ranks.
+        squares: Initial Adagrad sums of squares [P], equal on all ranks. None for other optimizers.
+        total: Number of examples in an epoch.
+        limit: Maximum number of epochs.
+        used: Number of examples already processed and their summed loss, equal on all ranks.
+        memory: Shared memory [P] that holds the weights in place of a window, or None.
     """
     check_one_sided(update)
-    leads = comm.rank == 0
-    free = (time := virtual_time(comm)) is not None and time.free_messages
-    counts = torch.zeros(VERSIONS + len(shards.pieces if free and leads else shards.of(comm.rank)), dtype=torch.int64)
+    is_leader = comm.rank == 0
+    free_messages = (time := virtual_time(comm)) is not None and time.free_messages
+    counts = torch.zeros(
+        VERSIONS + len(shards.pieces if free_messages and is_leader else shards.of(comm.rank)), dtype=torch.int64
+    )
     counts[EXAMPLES] = used[0]
-    accounts = torch.zeros(comm.size * FIGURES * leads, dtype=torch.float64)
-    accounts[:1] = used[1]
+    stats = torch.zeros(comm.size * FIGURES * is_leader, dtype=torch.float64)
+    stats[:1] = used[1]
     with ExitStack() as stack:
         weights_window: Window
         if memory is None:
-            weights_window = stack.enter_context(comm.window(_own(weights, shards, comm.rank)))
+            weights_window = stack.enter_context(comm.window(_copy_local_shards(weights, shards, comm.rank)))
         else:
             weights_window = Racing(memory)
         squares_window = None
         if squares is not None:
-            squares_window = stack.enter_context(comm.window(_own(squares, shards, comm.rank)))
-        counters, sums = (stack.enter_context(comm.window(local)) for local in (counts, accounts))
-        windows = weights_window, squares_window, counters, sums
-        yield OneSided(shards, update, *windows, comm.rank, comm.size, total, limit, free)
+            squares_window = stack.enter_context(comm.window(_copy_local_shards(squares, shards, comm.rank)))
+        counters, stats_window = (stack.enter_context(comm.window(local)) for local in (counts, stats))
+        windows = weights_window, squares_window, counters, stats_window
+        yield OneSided(shards, update, *windows, comm.rank, comm.size, total, limit, free_messages)
 
 
-def _own(x: Tensor, shards: Partition, rank: int) -> Tensor:
-    """What `rank` owns of `x` [P], in the order of its memory."""
+def _copy_local_shards(x: Tensor, shards: Partition, rank: int) -> Tensor:
+    """Return a copy of the shards of `x` [P] that `rank` owns, concatenated in storage order."""
     parts = [x[piece.start : piece.stop] for piece in shards.of(rank)]
     return torch.cat(parts) if parts else x[:0].clone()
 
 
 class Racing:
-    """The shared memory `local` [n], of one owner, seen as a window; every operation is done when it returns."""
+    """Lock-free shared memory `local` [n] with the interface of an MPI window, as used by Hogwild.
+
+    Operations are not atomic, and are complete on return. An addition may be lost when two workers write to the same
+    element at once, which does little harm if steps are small (Niu, Recht, Ré & Wright 2011).
+    """
 
     def __init__(self, local: Tensor) -> None:
         self.local = local
 
     def get(self, owner: int, out: Tensor, start: int = 0) -> None:  # noqa: ARG002 - there is one owner
-        """Copy the elements from `start` on into `out`, whatever state of others' writes they are in."""
-        out.copy_(self._part(out, start))
+        """Copy the elements from index `start` into `out`. Concurrent writes may be partly visible."""
+        out.copy_(self._slice(out, start))
 
     def put(self, owner: int, x: Tensor, start: int = 0) -> None:  # noqa: ARG002
-        """Overwrite them with `x`."""
-        self._part(x, start).copy_(x)
+        """Overwrite the elements from index `start` with `x`."""
+        self._slice(x, start).copy_(x)
 
     def accumulate(self, owner: int, x: Tensor, start: int = 0) -> None:  # noqa: ARG002
-        """Add `x`: read, add, write. What others wrote in between is lost."""
-        self._part(x, start).add_(x)
+        """Add `x` to the elements from index `start`, non-atomically. Concurrent writes may be lost."""
+        self._slice(x, start).add_(x)
 
     def get_accumulate(self, owner: int, x: Tensor, out: Tensor, start: int = 0) -> None:
-        """Read, then add; others may come between."""
+        """Copy the elements from index `start` into `out`, then add `x`. Other workers may write in between."""
         self.get(owner, out, start)
         self.accumulate(owner, x, start)
 
@@ -321,63 +339,59 @@ class Racing:
         return Done()
 
     def fetch_add(self, owner: int, index: int, by: int) -> int:
-        """Not here: counters must be exact.
+        """Raise `NotImplementedError`, because counters need atomic updates."""
+        raise NotImplementedError("Lock-free shared memory does not support atomic fetch_add. Use an MPI window.")
 
-        Raises:
-            NotImplementedError: always.
-        """
-        raise NotImplementedError("racing memory cannot count: open a window for the counters.")
-
-    def _part(self, x: Tensor, start: int) -> Tensor:
+    def _slice(self, x: Tensor, start: int) -> Tensor:
         return self.local[start : start + x.numel()]
 
 
-BUSY = 0.1  # seconds for which the owner keeps away from MPI
-QUICK = BUSY / 4  # seconds within which another rank must be able to read and add meanwhile
-LENGTH = 1 << 18  # elements: one megabyte
-TRIES = 3  # at most: a rank that stalls does so in each, one whose core was taken by another program does not
+BUSY = 0.1  # seconds for which the window's owner makes no MPI calls
+QUICK = BUSY / 4  # seconds within which the other ranks must complete their accesses
+LENGTH = 1 << 18  # float32 elements in one megabyte
+TRIES = 3  # a real stall occurs in every attempt, unlike a delay caused by another program on the same core
 
 
 @dataclass(frozen=True)
 class ProbeResult:
-    """What a trial has shown: whether windows work, and why it says so."""
+    """The result of testing one-sided MPI windows: whether they are usable, and an explanation for the log."""
 
     works: bool
     reason: str
 
 
 def probe(comm: Communicator) -> ProbeResult:
-    """Have rank 0 compute for a while, and see whether the others reach its window meanwhile. Collective."""
+    """Test whether other ranks can access rank 0's MPI window while rank 0 is busy computing. Collective."""
     if comm.size == 1:
-        return ProbeResult(True, "there is one rank")
+        return ProbeResult(True, "the run has only one rank")
     if Feature.WINDOW not in comm.provides:
-        return ProbeResult(False, "only MPI has windows, and only where all ranks are on one node")
+        return ProbeResult(False, "one-sided windows require MPI with all ranks on one node")
     seconds = float("inf")
     for _ in range(TRIES):
-        seconds = min(seconds, _slowest(comm))
+        seconds = min(seconds, _time_slowest_access(comm))
         if seconds < QUICK:
             break
-    said = f"1 MB was read and added to in {1e3 * seconds:.1f} ms while its owner computed for {1e3 * BUSY:.0f} ms"
-    return ProbeResult(seconds < QUICK, said)
+    reason = f"updating and reading 1 MB took {1e3 * seconds:.1f} ms while its owner was busy for {1e3 * BUSY:.0f} ms"
+    return ProbeResult(seconds < QUICK, reason)
 
 
-def _slowest(comm: Communicator) -> float:
-    """The seconds of the rank that took longest, which all ranks learn."""
+def _time_slowest_access(comm: Communicator) -> float:
+    """Time one window access on every rank, and return the longest time in seconds. Collective."""
     slowest = torch.tensor(_try(comm), dtype=torch.float64)
     comm.allreduce(slowest, op="max")
     return float(slowest)
 
 
 def _try(comm: Communicator) -> float:
-    """Seconds until this rank has read and added to rank 0's window, while that computes."""
+    """Return the seconds that this rank takes to update and read rank 0's window while rank 0 computes."""
     x = torch.ones(LENGTH)
     with comm.window(torch.zeros(LENGTH if comm.rank == 0 else 0)) as window:
         comm.barrier()
-        began = time.perf_counter()
+        start = time.perf_counter()
         if comm.rank == 0:
-            while time.perf_counter() - began < BUSY:
+            while time.perf_counter() - start < BUSY:
                 torch.add(x, x, out=x)
             return 0.0
         window.accumulate(0, torch.ones(LENGTH))
         window.get(0, x)
-        return time.perf_counter() - began
+        return time.perf_counter() - start

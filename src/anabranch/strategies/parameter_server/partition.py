@@ -1,13 +1,13 @@
-"""How flat parameters are cut into shards, and who owns which.
+"""Partitioning of the flat parameter vector into shards, and assignment of the shards to their owners.
 
     parameters   0 ........ 3 | 4 ........ 7 | 8 .... 9        three shards of at most four parameters
     owner             0               1             0
-    offset            0               0             4          where the shard lies in its owner's memory
-    slot              0               0             1          which of its owner's shards it is
+    offset            0               0             4          position of the shard in its owner's memory
+    slot              0               0             1          index of the shard among its owner's shards
 
-Two rules. `contiguous`: as many shards as owners, one each. `hashed`: shards of one megabyte, hashed into one bucket
-for each owner (Chilimbi et al. 2014, Project Adam, section 3.3); they are dealt out in the order of their hashes, so
-that all buckets are as full even where shards are few. The first shard always belongs to the first owner, who counts
+"contiguous" placement gives each owner one shard. "hashed" placement hashes shards of one megabyte into one bucket per
+owner (Chilimbi et al. 2014, Project Adam, section 3.3). Shards are assigned round-robin in the order of their hashes,
+which balances the buckets even if there are few shards. The first shard always belongs to the first owner, which counts
 the examples.
 """
 
@@ -26,14 +26,14 @@ SHARD_BYTES = 2**20
 
 @dataclass(frozen=True)
 class Piece:
-    """One shard: the parameters `start` to `stop`.
+    """The location of one parameter shard, in the flat parameter vector and in its owner's memory.
 
     Attributes:
-        start: its first parameter.
-        stop: the one after its last.
-        owner: counted from 0.
-        offset: of its first parameter in the owner's memory.
-        slot: its number among the owner's shards.
+        start: Index of the shard's first parameter.
+        stop: Index after the shard's last parameter.
+        owner: Zero-based index of the rank that holds the shard.
+        offset: Position of the first parameter in the owner's memory.
+        slot: Index of the shard among the owner's shards.
     """
 
     start: int
@@ -44,55 +44,58 @@ class Piece:
 
     @property
     def length(self) -> int:
-        """Parameters."""
+        """The number of parameters in the shard."""
         return self.stop - self.start
 
 
 @dataclass(frozen=True)
 class Partition:
-    """All shards in the order of their parameters, over so many owners."""
+    """A division of the flat parameter vector into shards (`pieces`, in parameter order) over `owners` ranks."""
 
     pieces: tuple[Piece, ...]
     owners: int
 
     def cut(self, x: Tensor) -> Iterator[tuple[Piece, Tensor]]:
-        """Each shard with its part of `x` [parameters]."""
+        """Return pairs of each shard and its slice of `x` [P]."""
         return zip(self.pieces, x.split_with_sizes([piece.length for piece in self.pieces]), strict=True)
 
     def of(self, owner: int) -> list[Piece]:
-        """The shards of `owner`, in the order of its memory."""
+        """Return the shards that `owner` holds, in the order in which it stores them."""
         return [piece for piece in self.pieces if piece.owner == owner]
 
     def held(self, owner: int) -> int:
-        """Parameters in the memory of `owner`."""
+        """Return the number of parameters that `owner` holds."""
         return sum(piece.length for piece in self.of(owner))
 
 
 def partition(parameters: int, owners: int, placing: Placing, itemsize: int = 4) -> Partition:
-    """Cut `parameters` of `itemsize` bytes for `owners`, by the rule `placing`."""
+    """Shard `parameters` values of `itemsize` bytes each over `owners` ranks, with contiguous or hashed placement."""
     if parameters < 1 or owners < 1:
-        raise UsageError(f"{parameters} parameters cannot be shared out among {owners} owners: give 1 or more of both.")
+        raise UsageError(f"Cannot shard {parameters} parameters over {owners} ranks. Both numbers must be at least 1.")
     if placing == "contiguous":
         return contiguous(parameters, owners)
     return hashed(parameters, owners, max(1, SHARD_BYTES // itemsize))
 
 
 def contiguous(parameters: int, owners: int) -> Partition:
-    """One shard an owner, in order; their lengths differ by at most one. Owners beyond the parameters get none."""
+    """Give each owner one contiguous shard. Lengths differ by at most one, and surplus owners get no shard."""
     base, extra = divmod(parameters, owners)
     ends = [(owner + 1) * base + min(owner + 1, extra) for owner in range(owners)]
     spans = zip([0, *ends], ends, range(owners), strict=False)
     return Partition(tuple(Piece(start, stop, owner, 0, 0) for start, stop, owner in spans if stop > start), owners)
 
 
-def hashed(parameters: int, owners: int, shard: int) -> Partition:
-    """Shards of `shard` parameters (the last may be shorter), dealt out to the owners in the order of their hashes."""
-    starts = range(0, parameters, shard)
-    place = {number: at for at, number in enumerate(sorted(range(len(starts)), key=_hash))}
+def hashed(parameters: int, owners: int, shard_size: int) -> Partition:
+    """Split the parameters into shards of `shard_size`, and assign these to owners round-robin in hash order.
+
+    The last shard may be shorter.
+    """
+    starts = range(0, parameters, shard_size)
+    hash_order = {number: position for position, number in enumerate(sorted(range(len(starts)), key=_hash))}
     memory, slots = [0] * owners, [0] * owners
     pieces = []
     for number, start in enumerate(starts):
-        stop, owner = min(start + shard, parameters), (place[number] - place[0]) % owners
+        stop, owner = min(start + shard_size, parameters), (hash_order[number] - hash_order[0]) % owners
         pieces.append(Piece(start, stop, owner, memory[owner], slots[owner]))
         memory[owner] += stop - start
         slots[owner] += 1

@@ -1,4 +1,4 @@
-"""How a task runs asynchronously, as data."""
+"""The configuration of an asynchronous training task."""
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
@@ -16,23 +16,23 @@ from anabranch.strategies.task import Task
 from anabranch.types import Step
 
 Work = Callable[[Task, Replica], Iterator[Step]]
-"""What a worker does, from its first batch to its last push."""
+"""The training loop of one worker: a generator that runs from its first batch to its last push."""
 
 
 @dataclass(frozen=True)
 class Plan:
-    """How a task runs asynchronously.
+    """The configuration of an asynchronous task: parameter placement, server-side update and communication.
 
     Attributes:
-        hosting: where the parameters are.
-        update: what a push does to them.
-        rule: of the learning rate that the record shows.
-        overlap: whether fetches and pushes go on while a worker computes.
-        compress: how both travel, as the option of that name.
-        push: whether gradients travel as vectors, as the option of that name.
-        quorum: the part of the workers that ends an epoch, as the option of that name.
-        workers_per_replica: neighbours on a node that train one copy of the parameters, if they are served; the work
-            must then make its own steps on `Replica.parameters`.
+        hosting: Placement of the global parameters.
+        update: Operation that applies a push to the global parameters.
+        rule: Optimizer settings whose learning rate is logged.
+        overlap: Whether fetches and pushes overlap with a worker's computation.
+        compress: Compression of fetches and pushes, as in `--compress`.
+        push: Whether gradients are sent dense or as sufficient factors, as in `--push`.
+        quorum: Fraction of the workers that must finish their data to end an epoch, as in `--quorum`.
+        workers_per_replica: Number of workers on a node that train one shared copy of the parameters. More than one
+            requires server ranks, and a training loop that applies its local steps to `Replica.parameters`.
     """
 
     hosting: Hosting
@@ -48,24 +48,25 @@ class Plan:
         check_quorum(self.quorum, self.hosting)
 
     def overlaps(self, workers: int) -> bool:
-        """Whether fetches and pushes go on while one of so many `workers` computes.
+        """Return whether communication overlaps with computation in a run with this number of `workers`.
 
-        One alone waits for nobody's steps but its own. Where it cannot make these as the owners do, it waits for them.
+        A single worker has no updates to wait for except its own. If it cannot reproduce the server's optimizer step
+        locally (anything but plain SGD), it waits for the server even when `overlap` is set.
         """
-        own = not isinstance(self.update, Descend) or self.update.rule.is_plain
-        return self.overlap and (workers > 1 or own)
+        can_step_locally = not isinstance(self.update, Descend) or self.update.rule.is_plain
+        return self.overlap and (workers > 1 or can_step_locally)
 
     @property
     def clip_norm(self) -> float | None:
-        """The greatest norm of a gradient that a worker pushes."""
+        """The maximum norm of a pushed gradient, or None without clipping."""
         return self.update.rule.clip_norm if isinstance(self.update, Descend) else None
 
     @property
     def compresses(self) -> bool:
-        """Whether what is pushed and fetched is compressed."""
+        """Whether pushes and fetches are compressed."""
         return self.compress != NONE
 
     def codec(self, weights: Tensor) -> Codec | None:
-        """Of what is pushed and fetched, ready for numbers like the `weights`; None: nothing is compressed."""
-        found = codec(self.compress)
-        return ready_for(found, weights) if found else None
+        """Return the codec for pushes and fetches, prepared for tensors like `weights`, or None without compression."""
+        selected = codec(self.compress)
+        return ready_for(selected, weights) if selected else None

@@ -1,8 +1,8 @@
-"""The quorum that ends an epoch: a part of the workers, each of which goes over its own examples once.
+"""Quorum-based epochs: an epoch ends once a given fraction of the workers has made one pass over its data.
 
-Chilimbi, Suzue, Apacible & Kalyanaraman 2014, "Project Adam: building an efficient and scalable deep learning training
-system": an epoch ends for all when 75 % of the model replicas have finished theirs. What is left out does no harm
-there, for it is chosen by chance: every epoch has an order of its own.
+This follows Chilimbi, Suzue, Apacible & Kalyanaraman 2014, "Project Adam: building an efficient and scalable deep
+learning training system", where an epoch ends when 75% of the model replicas have finished. Skipping the stragglers'
+remaining examples is harmless because the data is reshuffled in every epoch, so the skipped examples are random.
 """
 
 import math
@@ -21,158 +21,158 @@ from anabranch.types import Batch
 from anabranch.utils.fields import option
 
 LEFT_OUT = "examples left out"
-"""The name of an epoch's figure."""
-_ROUNDING = 1e-9  # 0.55 of 100 workers are 55, and not the 56 that binary fractions make of it
+"""The key of the per-epoch metric that counts the examples skipped by stragglers."""
+_ROUNDING = 1e-9  # without it, floating-point error makes ceil(0.55 * 100) equal 56
 
 
 def quorum_option(default: float | None = None) -> Any:
-    """The field `quorum` of a strategy whose workers go at their own pace."""
+    """Return the dataclass field for the `quorum` option of an asynchronous strategy."""
     return option(
         default,
-        "the part of the workers that ends an epoch for all when each of it has gone over its own examples; with "
-        "server ranks. Without it an epoch is as many examples as there are, whoever uses them",
+        "end an epoch when this fraction of the workers has made one pass over its data; requires server ranks. "
+        "Without it, an epoch ends when all workers together have processed as many examples as the training set has",
         usual="none" if default is None else f"{default:g}",
-        metavar="PART",
+        metavar="FRACTION",
         above=0,
         most=1,
     )
 
 
-def check_quorum(part: float | None, hosting: Hosting) -> None:
-    """Refuse a quorum where nobody can wait for it."""
-    if part is not None and hosting.kind != "ranks":
+def check_quorum(fraction: float | None, hosting: Hosting) -> None:
+    """Raise `UsageError` if a quorum is requested without server ranks."""
+    if fraction is not None and hosting.kind != "ranks":
         raise UsageError(
-            f"{flag('quorum')} {part:g} needs a rank that tells workers when an epoch ends, which {flag('server')} "
-            f"{hosting} has not: use {flag('server')} ranks:1."
+            f"{flag('quorum')} {fraction:g} requires a server rank to announce the end of each epoch, but "
+            f"{flag('server')} {hosting} has none. Use {flag('server')} ranks:1."
         )
 
 
 class Quorum:
-    """Which workers have finished their pass, whether that ends the epoch, and what is left out of it.
+    """A server's record of which workers have finished the current epoch, and whether enough have to end it.
 
     Args:
-        part: of the living workers that ends an epoch, rounded up.
-        workers: those that live.
-        lengths: how many examples the pass of each worker has, by its number, when those of these numbers live.
+        fraction: Fraction of the surviving workers that must finish. The resulting count is rounded up.
+        workers: Surviving workers.
+        lengths: Function that maps the indices of the surviving workers to each one's number of examples per epoch.
     """
 
     def __init__(
-        self, part: float, workers: Iterable[Worker], lengths: Callable[[Collection[int]], Mapping[int, int]]
+        self, fraction: float, workers: Iterable[Worker], lengths: Callable[[Collection[int]], Mapping[int, int]]
     ) -> None:
-        self._part, self._lengths = part, lengths
-        self._living = {worker.number: worker for worker in workers}
+        self._fraction, self._lengths = fraction, lengths
+        self._survivors = {worker.number: worker for worker in workers}
         self._finished = set[int]()
-        self._begin()
+        self._start_epoch()
 
     @property
     def needed(self) -> int:
-        """How many workers must have finished."""
-        return max(1, math.ceil(self._part * len(self._living) - _ROUNDING))
+        """The number of workers that must finish to end the epoch."""
+        return max(1, math.ceil(self._fraction * len(self._survivors) - _ROUNDING))
 
     @property
     def reached(self) -> bool:
-        """Whether so many have."""
+        """Whether enough workers have finished to end the epoch."""
         return len(self._finished) >= self.needed
 
     def finished(self, number: int) -> None:
-        """The worker of this number has pushed all of its pass."""
+        """Record that the worker with index `number` has pushed all its examples for this epoch."""
         self._finished.add(number)
 
     def died(self, number: int) -> None:
-        """It is neither counted nor waited for any more."""
-        self._living.pop(number, None)
+        """Remove the failed worker with index `number` from the quorum."""
+        self._survivors.pop(number, None)
         self._finished.discard(number)
 
     def end(self) -> int:
-        """End the epoch; how many examples the living had not pushed by now."""
-        left = 0
-        for number in self._living.keys() - self._finished:
-            pushed = self._living[number].applied - self._before[number]
-            left += max(self._due[number] - pushed, 0)
+        """Start the next epoch, and return the number of examples that surviving workers had not pushed in this one."""
+        skipped = 0
+        for number in self._survivors.keys() - self._finished:
+            pushed = self._survivors[number].applied - self._applied_at_start[number]
+            skipped += max(self._expected[number] - pushed, 0)
         self._finished.clear()
-        self._begin()
-        return left
+        self._start_epoch()
+        return skipped
 
     def account(self) -> list[tuple[int, int]]:
-        """What each living worker had pushed when the epoch began, by its number."""
-        return [(number, self._before[number]) for number in self._living]
+        """Return each surviving worker's index and its count of applied examples at the start of the epoch."""
+        return [(number, self._applied_at_start[number]) for number in self._survivors]
 
-    def succeed(self, account: Iterable[tuple[int, int]]) -> None:
-        """Go on from there; whoever waits will say so again."""
-        before = dict(account)
-        for number in self._living.keys() - before.keys():
+    def succeed(self, state: Iterable[tuple[int, int]]) -> None:
+        """Restore the quorum from another server's state. Waiting workers report again that they have finished."""
+        before = dict(state)
+        for number in self._survivors.keys() - before.keys():
             self.died(number)
-        self._begin()
-        self._before = before
+        self._start_epoch()
+        self._applied_at_start = before
 
-    def _begin(self) -> None:
-        self._due = self._lengths(self._living)
-        self._before = {number: worker.applied for number, worker in self._living.items()}
+    def _start_epoch(self) -> None:
+        self._expected = self._lengths(self._survivors)
+        self._applied_at_start = {number: worker.applied for number, worker in self._survivors.items()}
 
 
 def pass_lengths(total: int, size: int, alive: Collection[int], *, reassign: bool) -> dict[int, int]:
-    """How many of `total` examples each worker has of those `alive`, out of `size`.
+    """Return each surviving worker's number of examples per epoch, when `size` workers share `total` examples.
 
-    With `reassign` they have those of the dead, too, shared out as `Shard.adopting` does.
+    With `reassign`, the examples of failed workers are divided among the survivors in the same way as in `Shard`.
     """
-    found = {number: shard_length(total, number, size) for number in sorted(alive)}
-    for dead in set(range(size)) - found.keys() if reassign else ():
-        for place, number in enumerate(found):
-            found[number] += len(range(place, shard_length(total, dead, size), len(found)))
-    return found
+    lengths = {number: shard_length(total, number, size) for number in sorted(alive)}
+    for dead in set(range(size)) - lengths.keys() if reassign else ():
+        for position, number in enumerate(lengths):
+            lengths[number] += len(range(position, shard_length(total, dead, size), len(lengths)))
+    return lengths
 
 
-def quorum_of(part: float | None, workers: Iterable[Worker], shard: Shard, *, reassign: bool) -> Quorum | None:
-    """That of the `workers` who share the examples of which a `shard` tells; None where no quorum ends epochs."""
-    if part is None:
+def quorum_of(fraction: float | None, workers: Iterable[Worker], shard: Shard, *, reassign: bool) -> Quorum | None:
+    """Build the quorum of `workers` for the dataset that `shard` belongs to. Return None if `fraction` is None."""
+    if fraction is None:
         return None
-    return Quorum(part, workers, partial(pass_lengths, shard.total, shard.size, reassign=reassign))
+    return Quorum(fraction, workers, partial(pass_lengths, shard.total, shard.size, reassign=reassign))
 
 
 class Passes:
-    """One worker's passes.
+    """One worker's source of batches when a quorum ends the epochs: at most one pass over its data per epoch.
 
     Args:
-        task: of this rank.
-        way: hears when an epoch has ended.
-        stand_still: called with the number of an epoch whose pass is finished; returns when the epoch has ended.
+        task: This rank's task.
+        transport: Connection to the servers, whose status reports the end of an epoch.
+        wait_for_epoch_end: Callback that blocks until the given epoch has ended. Called after a complete pass.
 
     Attributes:
-        left_out: examples of its passes that this worker has not used, for the epochs had ended.
-        at_end: whether the batch at hand is the last of its pass, after which the worker stands still.
+        left_out: Number of examples that this worker skipped because the epoch ended first.
+        at_end: Whether the current batch is the last of its pass, after which the worker blocks.
     """
 
-    def __init__(self, task: Task, way: Transport, stand_still: Callable[[int], None]) -> None:
-        self._task, self._way, self._stand_still = task, way, stand_still
+    def __init__(self, task: Task, transport: Transport, wait_for_epoch_end: Callable[[int], None]) -> None:
+        self._task, self._transport, self._wait_for_epoch_end = task, transport, wait_for_epoch_end
         self.left_out, self.at_end = 0, False
 
-    def batches(self, alone: int) -> Iterator[tuple[int, Batch]]:
-        """Numbered batches until the task ends; the numbers begin with 0 again after each time of standing still.
+    def batches(self, warm_start: int) -> Iterator[tuple[int, Batch]]:
+        """Yield numbered batches until the task stops. The numbers restart at 0 after each wait for an epoch's end.
 
-        Before the first pass come as many as it takes until `alone` examples are used.
+        Warm-start batches come before the first pass, until `warm_start` examples have been processed.
         """
-        if alone:
+        if warm_start:
             for number, batch in enumerate(self._task.passes()):
                 yield number, batch
-                if self._way.status.stop or self._way.status.examples >= alone:
+                if self._transport.status.stop or self._transport.status.examples >= warm_start:
                     break
         number, epoch = 0, self._task.epoch
-        while not self._way.status.stop:
-            left = len(self._task.shard)
+        while not self._transport.status.stop:
+            remaining = len(self._task.shard)
             for batch in self._task.one_pass(epoch):
-                left -= len(batch)
-                self.at_end = left == 0
+                remaining -= len(batch)
+                self.at_end = remaining == 0
                 yield number, batch
                 number += 1
                 if self._has_ended(epoch):
                     break
             else:
-                self._stand_still(epoch)
+                self._wait_for_epoch_end(epoch)
                 number = 0
-            if (now := self._way.status.epoch) > epoch:
-                self.left_out += left + (now - epoch - 1) * len(self._task.shard)
-                epoch = now
+            if (current_epoch := self._transport.status.epoch) > epoch:
+                self.left_out += remaining + (current_epoch - epoch - 1) * len(self._task.shard)
+                epoch = current_epoch
 
     def _has_ended(self, epoch: int) -> bool:
-        status = self._way.status
+        status = self._transport.status
         return status.epoch > epoch or bool(status.stop)

@@ -1,4 +1,4 @@
-"""One worker of an asynchronous strategy: its copy of the parameters, and what it has under way with their owners."""
+"""A worker's model replica in asynchronous training: its local parameters and its pending fetches and pushes."""
 
 import math
 from collections.abc import Callable, Iterator, Sequence
@@ -21,72 +21,76 @@ from anabranch.strategies.task import Task
 from anabranch.types import Batch, Step
 
 
-class Unpushed:
-    """Computes the gradients of `objective`, and keeps their factors until they are taken.
+class FactorCollector:
+    """A wrapper that computes gradients and collects their sufficient factors until the next push.
 
     Args:
-        objective: whose they are.
-        must: whether there have to be any.
+        objective: Objective whose gradients are computed.
+        required: Whether to raise an error if the first gradient has no sufficient factors.
     """
 
-    def __init__(self, objective: Objective, *, must: bool) -> None:
-        self._objective, self._must = objective, must
-        self._kept: list[SufficientFactors] = []
-        self._last: list[SufficientFactors] = []  # in memory to which the next gradient writes
-        self._places: set[int] | None = None  # of the matrices that all these gradients have factors of
+    def __init__(self, objective: Objective, *, required: bool) -> None:
+        self._objective, self._required = objective, required
+        self._earlier: list[SufficientFactors] = []
+        self._last: list[SufficientFactors] = []  # views of memory that the next gradient overwrites
+        self._common_starts: set[int] | None = None  # start indices of the matrices that have factors in every gradient
 
     def gradient(self, batch: Batch) -> tuple[float, Tensor]:
-        """As the objective's."""
-        self._kept += [one.kept() for one in self._last]
-        loss, gradient, found = self._objective.gradient_and_factors(batch)
-        if self._must and not found:
+        """Return the loss and gradient [P] of `batch`, and collect the gradient's sufficient factors."""
+        self._earlier += [matrix.kept() for matrix in self._last]
+        loss, gradient, factors = self._objective.gradient_and_factors(batch)
+        if self._required and not factors:
             raise without_factors()
-        self._must = False  # a layer may lose its factors later, and is then pushed as a gradient
-        places = {one.start for one in found}
-        self._places = places if self._places is None else self._places & places
-        self._last = list(found)
+        self._required = False  # a layer may lose its factors later, and is then pushed as a gradient
+        starts = {matrix.start for matrix in factors}
+        self._common_starts = starts if self._common_starts is None else self._common_starts & starts
+        self._last = list(factors)
         return loss, gradient
 
     def scale(self, factor: Tensor) -> None:
-        """Multiply those of the last gradient by `factor` [], as that was; of an outline they have no numbers."""
+        """Scale the last gradient's factors by the scalar `factor`, to match clipping. Meta tensors are ignored."""
         if factor.is_meta or float(factor) == 1:
             return
-        by = float(factor)
-        self._last = [replace(one, scale=one.scale * by, cost=one.cost * by) for one in self._last]
+        multiplier = float(factor)
+        self._last = [
+            replace(matrix, scale=matrix.scale * multiplier, cost=matrix.cost * multiplier) for matrix in self._last
+        ]
 
     def take(self) -> list[SufficientFactors]:
-        """Those of all gradients since the last call, of matrices of which each had some.
+        """Return and clear the sufficient factors collected since the previous call.
 
-        The next gradient writes to their memory.
+        Only matrices that have factors in every gradient are included. The next gradient overwrites their memory.
         """
-        found = [one for one in self._kept + self._last if one.start in (self._places or ())]
-        self._kept, self._last, self._places = [], [], None
-        return found
+        factors = [matrix for matrix in self._earlier + self._last if matrix.start in (self._common_starts or ())]
+        self._earlier, self._last, self._common_starts = [], [], None
+        return factors
 
 
-GO = 99  # tag of the word that the first worker has warmed the parameters up
+WARM_START_TAG = 99  # tag of the message with which the first worker announces the end of the warm start
 
 
 class Replica:
-    """A worker's place in an asynchronous run.
+    """A worker's local copy of the parameters, with the operations to fetch from and push to the parameter server.
+
+    `asynchronous` builds the replica and passes it to the strategy's training loop. A typical loop iterates over
+    `batches`, and calls `fetch`, `gradient`, `step` and `push` for each batch.
 
     Args:
-        task: of this rank.
-        way: to the parameters.
-        comm: of all ranks.
-        workers: those of them that work, the first of whom warms the parameters up.
-        shards: how many there are.
-        overlap: whether fetches and pushes go on while this worker computes.
-        adopt: called with how many workers have died, when that has changed.
-        push: whether the factors of gradients are pushed, as the option of that name.
-        clip_norm: the greatest norm of a gradient that is.
-        await_end: where a quorum ends epochs: tells that this worker has finished its pass of that epoch, and is done
-            when that has ended.
+        task: This rank's task.
+        way: Transport that connects the worker to the parameter shards.
+        comm: Communicator of all ranks.
+        workers: Ranks of the workers. The first one performs the warm start.
+        shards: Number of parameter shards.
+        overlap: Whether fetches and pushes overlap with this worker's computation.
+        adopt: Callback that takes over examples from failed workers. Called when the number of failures changes.
+        push: Whether gradients are sent dense or as sufficient factors, as in `--push`.
+        clip_norm: Maximum norm of a gradient, or None without clipping.
+        await_end: Function that reports that this worker has finished its data for an epoch, and returns a request
+            that completes when the epoch ends. None unless a quorum ends the epochs.
 
     Attributes:
-        weights: [P], this worker's copy: its objective's.
-        parameters: [P], to which its own steps go: the `weights`, unless several workers share a replica.
-        labour: what it has done so far.
+        weights: This worker's weights [P], which its objective uses to compute gradients.
+        parameters: Tensor [P] to which local steps are applied. It is `weights`, unless workers share the replica.
     """
 
     def __init__(
@@ -103,79 +107,93 @@ class Replica:
         clip_norm: float | None = None,
         await_end: Callable[[int], Request] | None = None,
     ) -> None:
-        self.weights, self.labour = task.objective.weights, WorkerTotals()
+        self.weights = task.objective.weights
+        self.labour = WorkerTotals()  # deprecated: use `totals`
         self.parameters = self.weights
         self._task, self._way, self._comm, self._workers = task, way, comm, workers
         self._clock, self._overlap, self._adopt = comm.clock, overlap, adopt
-        self._factors = None if push == GRADIENTS else Unpushed(task.objective, must=push == "vectors")
+        self._factors = None if push == GRADIENTS else FactorCollector(task.objective, required=push == "vectors")
         self._clip_norm = clip_norm
         self._incoming = torch.empty_like(self.weights)
         self._into, self._spare = self.weights, torch.empty_like(self.weights)
-        self._versions = [0] * shards  # of the weights
-        self._base = self._versions  # of those from which what is pushed next was computed
+        self._versions = [0] * shards  # shard versions of the current weights
+        self._base = self._versions  # shard versions from which the next push was computed
         self._fetching: Fetch | None = None
-        self._asked = 0.0  # when that began
+        self._asked = 0.0  # start time of the latest fetch
         self._pushing: Request | None = None
         self._note, self._taken, self._deaths = PushInfo(), 0, 0
-        self._told = 0.0  # of the seconds in which it has waited
+        self._told = 0.0  # seconds of blocked time that the server already knows about
         self._began = comm.clock()
         self._budget: float = task.shard.total * task.stopping.limit
         self._await_end, self._rested = await_end, False
         self._passes: Passes | None = None
         if await_end:
-            self._passes, self._budget = Passes(task, way, self._stand_still), math.inf
+            self._passes, self._budget = Passes(task, way, self._wait_for_epoch_end), math.inf
+
+    @property
+    def totals(self) -> WorkerTotals:
+        """The worker's example counts, communication volume and blocked time so far."""
+        return self.labour  # deprecated name of the attribute
 
     @property
     def epoch(self) -> int:
-        """Of all workers together, counted from 0."""
+        """The current zero-based epoch, according to the progress of all workers together."""
         status = self._way.status
         epoch = status.epoch if self._passes else status.examples // self._task.shard.total
         return min(epoch, self._task.stopping.limit - 1)
 
     @property
     def at_end_of_pass(self) -> bool:
-        """Whether this worker may stand still after the batch at hand, for others: so push all that there is."""
+        """Whether the current batch is this worker's last before it waits for a quorum to end the epoch.
+
+        If so, the training loop must push all accumulated updates after this batch.
+        """
         return self._passes is not None and self._passes.at_end
 
     @property
     def left_out(self) -> int:
-        """Examples of this worker's passes that it has not used, for a quorum had ended the epochs."""
+        """The number of examples that this worker has skipped because a quorum ended the epoch first."""
         return self._passes.left_out if self._passes else 0
 
     def batches(self, warm_start: int = 0) -> Iterator[tuple[int, Batch]]:
-        """This worker's minibatches, numbered from 0, until all workers together have used their examples.
+        """Yield this worker's minibatches, numbered from 0, until the workers together have completed the task.
 
-        Where a quorum ends epochs they are numbered anew after each time that the worker has stood still.
-        The first worker uses the first `warm_start` examples alone; the others wait for it.
+        If a quorum ends the epochs, the numbers restart at 0 after each wait for the end of an epoch.
+
+        Args:
+            warm_start: Number of examples that the first worker processes alone while the others wait.
 
         Raises:
-            UsageError: a batch was used up without a `step`, by which the examples are counted.
+            UsageError: If the loop does not call `step` for a batch. `step` counts the examples.
         """
-        if self._task.is_done:  # a run that was killed between its last epoch and its end
+        if self._task.is_done:  # the run was killed after its last epoch, and has been resumed
             return
-        leads = self._comm.rank == self._workers[0]
-        cold = warm_start > 0
-        if cold and not leads:
-            self._await_go()
+        is_first = self._comm.rank == self._workers[0]
+        warming_up = warm_start > 0
+        if warming_up and not is_first:
+            self._wait_for_warm_start()
             self._began = self._clock()
-        alone = warm_start if leads else 0
-        for number, batch in self._passes.batches(alone) if self._passes else enumerate(self._task.passes()):
+        solo_examples = warm_start if is_first else 0
+        for number, batch in self._passes.batches(solo_examples) if self._passes else enumerate(self._task.passes()):
             status = self._way.status
-            if cold and leads and status.examples >= warm_start:
-                self._say_go()
-                cold = False
+            if warming_up and is_first and status.examples >= warm_start:
+                self._announce_warm_start_end()
+                warming_up = False
             if status.stop or status.examples + self._note.examples >= self._budget:
                 break
             self._taken += len(batch)
             yield number, batch
-            if self.labour.computed < self._taken:
-                raise UsageError("a batch was taken and not accounted for: yield replica.step(loss, batch) for each.")
-            self._listen()
-        if cold and leads:
-            self._say_go()
+            if self.totals.computed < self._taken:
+                raise UsageError(
+                    "The training loop requested another batch without recording the previous one. "
+                    "Yield replica.step(loss, batch) for every batch."
+                )
+            self._check_signals_and_failures()
+        if warming_up and is_first:
+            self._announce_warm_start_end()
 
     def gradient(self, batch: Batch) -> tuple[float, Tensor]:
-        """The loss of `batch`, and its gradient [P], clipped; its factors are remembered for the next push."""
+        """Return the loss and clipped gradient [P] of `batch`, and keep any sufficient factors for the next push."""
         loss, gradient = (self._factors or self._task.objective).gradient(batch)
         if self._clip_norm is not None:
             factor = clip(gradient, self._clip_norm, self._task.objective.length)
@@ -184,114 +202,125 @@ class Replica:
         return loss, gradient
 
     def step(self, loss: float, batch: Batch) -> Step:
-        """Account for a gradient that was computed."""
-        self.labour.computed += len(batch)
+        """Record that `batch` was processed with the mean `loss`, and return the `Step` for the loop to yield."""
+        self.totals.computed += len(batch)
         self._base = self._versions
         self._note = PushInfo(self._note.examples + len(batch), self._note.loss + loss * len(batch))
         return self._task.step(loss, batch)
 
     def fetch(self, into: Tensor | None = None) -> None:
-        """Get the parameters into `weights`, or `into` another tensor [P]; return when they are here."""
+        """Fetch the global parameters into `weights`, or into the tensor `into` [P], and block until they arrive."""
         self._begin_fetch(self.weights if into is None else into)
         self._wait(self._fetching)
-        self._take_in()
+        self._complete_fetch()
         self._base = self._versions
 
     def refresh(self) -> None:
-        """Start to get the parameters; `weights` take them when they are here, which need not be now.
+        """Start fetching the global parameters in the background. `catch_up` copies them into `weights` on arrival.
 
-        While one fetch is under way no other one is started. The first one is waited for, and so is the first one after
-        standing still.
+        No new fetch starts while one is pending. The call blocks if overlap is disabled, for the first fetch, and for
+        the first fetch after waiting for the end of an epoch.
         """
-        if not self._overlap or not self.labour.fetches or self._rested:
+        if not self._overlap or not self.totals.fetches or self._rested:
             self._rested = False
             self.fetch()
         elif self._fetching is None:
             self._begin_fetch(self._incoming)
 
     def catch_up(self) -> None:
-        """Take what has come since the last step."""
-        if self._fetching is not None and (len(self._workers) == 1 or self._is_timeless()):
-            self._wait(self._fetching)  # who works alone would take its own last steps back with what comes later
-        self._see_landed()
+        """Copy the parameters of a background fetch into `weights`, if the fetch has completed."""
+        if self._fetching is not None and (len(self._workers) == 1 or self._is_clock_stopped()):
+            self._wait(self._fetching)  # for a single worker, a late answer would undo its own latest steps
+        self._poll_push()
         if self._fetching is not None and self._fetching.done():
-            self._take_in()
+            self._complete_fetch()
 
-    def push(self, x: Tensor, worth: float = 1.0) -> Tensor:
-        """Push `x` [P], which is given away; the memory that comes back for it holds zeros.
+    def push(
+        self,
+        x: Tensor,
+        worth: float = 1.0,  # deprecated: use `step_scale`
+        *,
+        step_scale: float | None = None,
+    ) -> Tensor:
+        """Push the update `x` [P] to the parameter server, and return a zeroed tensor to use in its place.
 
-        Of gradients `worth` is the learning rate with which they count, where a schedule changes it.
+        Args:
+            x: Gradient, weight delta or weights, depending on `Plan.update`. The replica takes ownership of it.
+            worth: A deprecated name for `step_scale`.
+            step_scale: Weight change per unit of `x`. For gradients under a learning-rate schedule, pass the current
+                learning rate, so that the compression residual is rescaled when it changes. Default: 1.
         """
+        scale = worth if step_scale is None else step_scale  # `worth` is deprecated
         self._wait(self._pushing)
-        self.labour.pushes += 1
-        self.labour.pushed += self._note.examples
-        note = replace(self._note, waiting=self.labour.waiting - self._told, worth=worth)
-        self._pushing = self._way.start_push(x, self._base, note, self._factors.take() if self._factors else ())
-        self._note, self._told = PushInfo(), self.labour.waiting
+        self.totals.pushes += 1
+        self.totals.pushed += self._note.examples
+        info = PushInfo(self._note.examples, self._note.loss, self.totals.waiting - self._told, scale)
+        self._pushing = self._way.start_push(x, self._base, info, self._factors.take() if self._factors else ())
+        self._note, self._told = PushInfo(), self.totals.waiting
         if not self._overlap:
             self._wait(self._pushing)
-        back, self._spare = self._spare, x
-        return back.zero_()
+        spare, self._spare = self._spare, x
+        return spare.zero_()
 
     def end(self) -> None:
-        """Wait for what is under way."""
+        """Wait for the pending push and fetch, and record this worker's total time and bytes."""
         self._wait(self._pushing)
         self._wait(self._fetching)
-        self.labour.seconds = self._clock() - self._began
-        self.labour.fetched_bytes, self.labour.pushed_bytes = self._way.fetched_bytes, self._way.pushed_bytes
+        self.totals.seconds = self._clock() - self._began
+        self.totals.fetched_bytes, self.totals.pushed_bytes = self._way.fetched_bytes, self._way.pushed_bytes
 
-    def _stand_still(self, epoch: int) -> None:
-        """Wait until `epoch` has ended for all. The server counts the time."""
+    def _wait_for_epoch_end(self, epoch: int) -> None:
+        """Block until `epoch` has ended for all workers. The server measures this waiting time."""
         assert self._await_end is not None
         if self._note.examples:
             raise UsageError(
-                f"a worker has finished its pass with {self._note.examples} examples that it has not pushed: where a "
-                "quorum ends epochs, push whenever replica.at_end_of_pass is true."
+                f"A worker reached the end of its data with {self._note.examples} examples not yet pushed. When a "
+                "quorum ends the epochs, call replica.push whenever replica.at_end_of_pass is true."
             )
         self._wait(self._pushing)
-        before = self.labour.waiting
+        before = self.totals.waiting
         self._wait(self._await_end(epoch))
-        self._told += self.labour.waiting - before
+        self._told += self.totals.waiting - before
         self._rested = True
-        self._listen()
+        self._check_signals_and_failures()
 
     def close(self) -> None:
-        """Nothing is left to do when all have ended."""
+        """Release any shared memory after all workers have finished. An unshared replica has none."""
 
-    def _await_go(self) -> None:
-        """Wait for the first worker's word; its death is one, too."""
+    def _wait_for_warm_start(self) -> None:
+        """Block until the first worker announces the end of the warm start, or fails."""
         try:
-            self._comm.recv(torch.empty(1), self._workers[0], GO)
-        except PeerLost as lost:
-            if self._workers[0] not in lost.ranks:
+            self._comm.recv(torch.empty(1), self._workers[0], WARM_START_TAG)
+        except PeerLost as error:
+            if self._workers[0] not in error.ranks:
                 raise
 
-    def _say_go(self) -> None:
+    def _announce_warm_start_end(self) -> None:
         for rank in self._workers[1:]:
             try:
-                self._comm.send(torch.zeros(1), rank, GO)
-            except PeerLost as lost:
-                if rank not in lost.ranks:
+                self._comm.send(torch.zeros(1), rank, WARM_START_TAG)
+            except PeerLost as error:
+                if rank not in error.ranks:
                     raise
 
     def _begin_fetch(self, into: Tensor) -> None:
         self._wait(self._fetching)
-        self.labour.fetches += 1
+        self.totals.fetches += 1
         self._into = into
-        self._see_landed()
+        self._poll_push()
         self._asked = self._clock()
         self._fetching = self._way.start_fetch(into, self._taken)
 
-    def _is_timeless(self) -> bool:
-        """Whether computing takes no time in this world, so that nothing could come during it, however fast it is."""
+    def _is_clock_stopped(self) -> bool:
+        """Return whether no simulated time has passed since the fetch began, so that it cannot have completed."""
         return virtual_time(self._comm) is not None and self._clock() == self._asked
 
-    def _see_landed(self) -> None:
-        """Whether the last push has; for in windows it is the pusher who makes the new version, once it sees that."""
+    def _poll_push(self) -> None:
+        """Poll the pending push. With MPI windows, the sender increments the versions when it sees the push finish."""
         if self._pushing is not None:
             self._pushing.done()
 
-    def _take_in(self) -> None:
+    def _complete_fetch(self) -> None:
         assert self._fetching is not None
         self._versions, self._fetching = list(self._fetching.versions), None
         if self._into is self._incoming:
@@ -299,11 +328,11 @@ class Replica:
 
     def _wait(self, request: Request | None) -> None:
         if request is not None:
-            stood = self._clock()
+            start = self._clock()
             request.wait()
-            self.labour.waiting += self._clock() - stood
+            self.totals.waiting += self._clock() - start
 
-    def _listen(self) -> None:
+    def _check_signals_and_failures(self) -> None:
         if signal_number := self._task.signal():
             self._way.wish(SIGNALLED + signal_number)
         if self._adopt is not None and self._way.status.deaths != self._deaths:
@@ -311,110 +340,112 @@ class Replica:
             self._adopt()
 
 
-# One replica that several workers of a node train: they read and update one copy of the parameters, without locks.
-#
-# Chilimbi, Suzue, Apacible & Kalyanaraman 2014 ("Project Adam") do so with the threads of each machine, and exchange
-# with the parameter servers for all of them:
-#
-#     before a gradient   a worker copies the replica's parameters, which others may be writing
-#     after it            its own step goes to them at once, and may undo a part of another's, as under Hogwild
-#     fetch               the servers' parameters replace the replica's, for all of its workers
-#     push                each worker's own, of what it has accrued
-#
-# Nobody is appointed to fetch. A worker whose turn it is does so if none of the others has since its last turn: so it
-# is the fastest, and a slow or dead one holds up nobody.
-
-
-FETCHER, FETCHED, NOTES = 0, 1, 2  # places in the notes: who fetches, counted from 1, and how many fetches have come
+FETCHER, FETCHED, FETCH_STATE_SIZE = (
+    0,
+    1,
+    2,
+)  # indices of the fetching worker's rank + 1 and the fetch count, and their number
 
 
 class SharedParameters:
-    """The copy of the parameters that all ranks of `workers` read and write. Collective to make and to close.
+    """The parameters of one model replica in shared memory, which several workers read and write without locks.
+
+    Creating and closing it are collective.
 
     Args:
-        workers: those of one replica.
-        weights: [P], of which there is to be a copy.
-        shards: how many there are.
+        workers: Communicator of the workers that share the replica.
+        weights: Initial weights [P].
+        shards: Number of parameter shards.
     """
 
     def __init__(self, workers: Communicator, weights: Tensor, shards: int) -> None:
-        self._workers, self._memories = workers, ExitStack()
-        self.memory = self._memories.enter_context(workers.shared(weights))  # [P]
-        self._versions = self._memories.enter_context(workers.shared(torch.zeros(shards, dtype=torch.int64)))
-        self._notes = self._memories.enter_context(workers.shared(torch.zeros(NOTES, dtype=torch.int64)))
-        self._seen = 0  # fetches, when this worker last had its turn
+        self._workers, self._exit_stack = workers, ExitStack()
+        self.memory = self._exit_stack.enter_context(workers.shared(weights))  # [P]
+        self._versions = self._exit_stack.enter_context(workers.shared(torch.zeros(shards, dtype=torch.int64)))
+        self._fetch_state = self._exit_stack.enter_context(
+            workers.shared(torch.zeros(FETCH_STATE_SIZE, dtype=torch.int64))
+        )
+        self._seen_fetches = 0  # fetch count when this worker last checked
 
     def read(self, out: Tensor) -> list[int]:
-        """Copy the parameters into `out` [P], and return the versions of their shards, which are never too new."""
+        """Copy the shared parameters into `out` [P], and return a lower bound on the version of each shard."""
         versions: list[int] = self._versions.tolist()
         out.copy_(self.memory)
         return versions
 
     def replace(self, weights: Tensor, versions: Sequence[int]) -> None:
-        """Have all go on from the `weights` [P] that were fetched."""
+        """Overwrite the shared parameters with the fetched `weights` [P] and their `versions`."""
         self.memory.copy_(weights)
         self._versions.copy_(torch.tensor(versions))
-        self._notes[FETCHED] += 1
-        self._seen = int(self._notes[FETCHED])
+        self._fetch_state[FETCHED] += 1
+        self._seen_fetches = int(self._fetch_state[FETCHED])
         self.give_up()
 
     def is_due(self) -> bool:
-        """Whether this worker, whose turn it is, should fetch: nobody does, or has since its last turn."""
-        fetcher, fetched = self._notes.tolist()
-        seen, self._seen = self._seen, fetched
+        """Return whether this worker should fetch: no live worker is fetching, or has fetched since the last call."""
+        fetcher, fetched = self._fetch_state.tolist()
+        seen, self._seen_fetches = self._seen_fetches, fetched
         return fetched == seen and (not fetcher or fetcher - 1 in self._workers.failed())
 
     def start(self) -> None:
-        """Let the others know that this worker fetches."""
-        self._notes[FETCHER] = self._workers.rank + 1
+        """Announce to the other workers of the replica that this worker is fetching."""
+        self._fetch_state[FETCHER] = self._workers.rank + 1
 
     def give_up(self) -> None:
-        """It does not any more."""
-        if int(self._notes[FETCHER]) == self._workers.rank + 1:
-            self._notes[FETCHER] = 0
+        """Withdraw this worker's announcement that it is fetching."""
+        if int(self._fetch_state[FETCHER]) == self._workers.rank + 1:
+            self._fetch_state[FETCHER] = 0
 
     def close(self) -> None:
-        """Part from the others, which needs all of them; where one has died, each just leaves the memory."""
+        """Free the shared memory collectively. If a worker has failed, abandon the memory instead."""
         if Feature.FAILURES in self._workers.provides and self._workers.shrink().size < self._workers.size:
-            self._memories.pop_all()
-        self._memories.close()
+            self._exit_stack.pop_all()
+        self._exit_stack.close()
 
 
 class SharedReplica(Replica):
-    """The place in an asynchronous run of a worker that shares its replica with its `neighbours`.
+    """A model replica that several workers on a node train in shared memory, without locks.
 
-    Its first fetch each worker makes by itself. `weights` are those with which it computes its gradient.
+    Chilimbi, Suzue, Apacible & Kalyanaraman 2014 ("Project Adam") do the same with the threads of each machine:
+
+        before a gradient   the worker copies the shared parameters into `weights`, while others may be writing
+        after a gradient    it applies its step to the shared parameters, and may undo part of another's, as in Hogwild
+        fetch               the servers' parameters replace the shared ones, for all workers of the replica
+        push                each worker pushes its own accumulated gradients
+
+    Each worker makes its first fetch itself. After that, a worker that is due to fetch does so only if no other has
+    fetched since it was last due. The fastest worker therefore fetches, and a slow or failed one delays no other.
     """
 
-    def __init__(self, neighbours: Communicator, *args: Any, **others: Any) -> None:
-        super().__init__(*args, **others)
-        self._shared = SharedParameters(neighbours, self.weights, len(self._versions))
+    def __init__(self, group: Communicator, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self._shared = SharedParameters(group, self.weights, len(self._versions))
         self.parameters = self._shared.memory
 
     def batches(self, warm_start: int = 0) -> Iterator[tuple[int, Batch]]:
-        """As `Replica.batches`; with each one `weights` are what the replica's parameters are now."""
+        """Yield this worker's numbered minibatches, copying the shared parameters into `weights` before each one."""
         for number, batch in super().batches(warm_start):
             self._versions = self._shared.read(self.weights)
             yield number, batch
 
     def refresh(self) -> None:
-        """Start to get the parameters for all, unless another worker has done so."""
-        if not self.labour.fetches or self._shared.is_due():
+        """Start fetching the parameters for the whole replica, unless another of its workers has just done so."""
+        if not self.totals.fetches or self._shared.is_due():
             super().refresh()
 
     def end(self) -> None:
-        """Wait for what is under way."""
+        """Wait for the pending push and fetch, and let another worker of the replica take over fetching."""
         super().end()
         self._shared.give_up()
 
     def close(self) -> None:
-        """Part from the others, when all have ended."""
+        """Free the replica's shared memory after all workers have finished."""
         self._shared.close()
 
     def _begin_fetch(self, into: Tensor) -> None:
         self._shared.start()
         super()._begin_fetch(into)
 
-    def _take_in(self) -> None:
-        super()._take_in()
+    def _complete_fetch(self) -> None:
+        super()._complete_fetch()
         self._shared.replace(self.weights, self._versions)

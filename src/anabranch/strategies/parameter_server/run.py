@@ -1,4 +1,4 @@
-"""An asynchronous task from its start to its end, wherever its parameters are."""
+"""The entry point for asynchronous tasks, and the runner for tasks without dedicated server ranks."""
 
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -22,113 +22,124 @@ from anabranch.strategies.parameter_server.update import Descend
 from anabranch.strategies.task import Task
 from anabranch.types import Step
 
-# An asynchronous task whose parameters lie in windows of its workers, or in memory that they share.
-#
-# Every rank works. Rank 0 tracks the epochs besides, between its own steps.
-
 
 def windowed(task: Task, comm: Communicator, plan: Plan, work: Work) -> Iterator[Step]:
-    """Run `task`: see `run.py`."""
+    """Run `task` with the parameters in the workers' MPI windows or in shared memory.
+
+    Every rank is a worker. Rank 0 also tracks the epochs, between its own steps.
+    """
     w = task.objective.weights  # [P]
-    centre, squares = w.clone(), _squares(plan, w)
-    task.keep("weights", centre)
+    global_weights, squares = w.clone(), _init_adagrad_sums(plan, w)
+    task.keep("weights", global_weights)
     if squares is not None:
         task.keep("squares", squares)
-    task.optimizer(plan.rule, torch.zeros(0))  # tells the learning rate
+    task.optimizer(plan.rule, torch.zeros(0))  # only for the task to report the learning rate
     task.advance(task.epoch)
 
-    def rest(conclude: Callable[[], None], _epochs: int, save: bool) -> None:
-        way.snapshot(centre, squares)
-        totals, ages, pushes = _totals(way)
-        task.tell(paces.since(totals), paces.staleness(ages, pushes))
-        with lent(w, centre):
+    def on_epoch_end(conclude: Callable[[], None], _epochs: int, save: bool) -> None:
+        transport.snapshot(global_weights, squares)
+        totals, staleness_sum, pushes = _read_progress(transport)
+        task.tell(meter.since(totals), meter.staleness(staleness_sum, pushes))
+        with lent(w, global_weights):
             conclude()
         task.advance(task.epoch)
         if save and tracker and not tracker.stop:
             task.save(comm.alone())
 
-    tracker = EpochTracker(task, rest) if comm.rank == 0 else None
-    totals = _agree(comm, tracker, centre, squares)
-    w.copy_(centre)
+    tracker = EpochTracker(task, on_epoch_end) if comm.rank == 0 else None
+    totals = _broadcast_initial_state(comm, tracker, global_weights, squares)
+    w.copy_(global_weights)
     owners = 1 if plan.hosting.kind == "shared" else comm.size
     shards = partition(len(w), owners, plan.hosting.placing, w.element_size())
-    paces = Paces(comm.clock)
-    racing = comm.shared(centre) if plan.hosting.kind == "shared" else nullcontext()
+    meter = Paces(comm.clock)
+    shared_memory = comm.shared(global_weights) if plan.hosting.kind == "shared" else nullcontext()
     length = task.shard.total, task.stopping.limit
-    with racing as memory, opened(comm, shards, plan.update, centre, squares, *length, totals, memory) as way:
+    with (
+        shared_memory as memory,
+        opened(comm, shards, plan.update, global_weights, squares, *length, totals, memory) as transport,
+    ):
         shape = range(comm.size), len(shards.pieces)
-        replica = Replica(task, way, comm, *shape, overlap=plan.overlaps(comm.size), clip_norm=plan.clip_norm)
+        replica = Replica(task, transport, comm, *shape, overlap=plan.overlaps(comm.size), clip_norm=plan.clip_norm)
         for step in work(task, replica):
             if tracker:
-                tracker.count(*way.used())
+                tracker.count(*transport.used())
                 if tracker.stop:
-                    way.wish(tracker.stop)
+                    transport.wish(tracker.stop)
             yield step
         replica.end()
         comm.barrier()
         if tracker:
-            tracker.count(*way.used())
-        way.snapshot(centre, squares)
+            tracker.count(*transport.used())
+        transport.snapshot(global_weights, squares)
         comm.barrier()
-    w.copy_(centre)
-    _end(task, comm, tracker, replica.labour, way.staleness)
+    w.copy_(global_weights)
+    _finish_task(task, comm, tracker, replica.totals, transport.staleness)
 
 
-def _totals(way: OneSided) -> tuple[dict[int, Totals], int, int]:
-    """Of every worker; the ages of all pushes, and how many those are."""
-    accounts = way.accounts()
-    each = {number: Totals(int(row[1]), row[2]) for number, row in enumerate(accounts.tolist())}
-    return each, int(accounts[:, 3].sum()), int(accounts[:, 4].sum())
+def _read_progress(transport: OneSided) -> tuple[dict[int, Totals], int, int]:
+    """Return each worker's progress, the summed staleness of all shard pushes, and the number of these pushes."""
+    stats = transport.accounts()
+    progress = {number: Totals(int(row[1]), row[2]) for number, row in enumerate(stats.tolist())}
+    return progress, int(stats[:, 3].sum()), int(stats[:, 4].sum())
 
 
-def _squares(plan: Plan, w: Tensor) -> Tensor | None:
+def _init_adagrad_sums(plan: Plan, w: Tensor) -> Tensor | None:
     adagrad = isinstance(plan.update, Descend) and plan.update.rule.name == "adagrad"
     return torch.zeros_like(w) if adagrad else None
 
 
-def _agree(
-    comm: Communicator, tracker: EpochTracker | None, centre: Tensor, squares: Tensor | None
+def _broadcast_initial_state(
+    comm: Communicator, tracker: EpochTracker | None, global_weights: Tensor, squares: Tensor | None
 ) -> tuple[int, float]:
-    """Give everybody rank 0's parameters and counts, which may come from a checkpoint."""
-    comm.broadcast(centre, root=0)
+    """Broadcast rank 0's parameters and counts, which may come from a checkpoint. Return the examples and loss."""
+    comm.broadcast(global_weights, root=0)
     if squares is not None:
         comm.broadcast(squares, root=0)
-    used = torch.tensor(tracker.totals if tracker else (0, 0.0), dtype=torch.float64)
-    comm.broadcast(used, root=0)
-    return int(used[0]), float(used[1])
+    totals = torch.tensor(tracker.totals if tracker else (0, 0.0), dtype=torch.float64)
+    comm.broadcast(totals, root=0)
+    return int(totals[0]), float(totals[1])
 
 
-def _end(
-    task: Task, comm: Communicator, tracker: EpochTracker | None, labour: WorkerTotals, staleness: Counter[int]
+def _finish_task(
+    task: Task, comm: Communicator, tracker: EpochTracker | None, worker_totals: WorkerTotals, staleness: Counter[int]
 ) -> None:
-    """Bring the traffic of all together, save, and agree on how the task has ended."""
+    """Gather the workers' statistics, write a checkpoint, and agree on whether a signal interrupted the task."""
     task.check_finite()
     record: Json = {
-        "labour": list(labour.numbers()),
-        "staleness": [[age, times] for age, times in staleness.items()],
+        "totals": list(worker_totals.numbers()),
+        "staleness": [[age, count] for age, count in staleness.items()],
         "signal": task.signal(),
     }
     records = cast(list[dict[str, Any]] | None, comm.gather(record))
     signal_number = 0
     if tracker and records is not None:
         traffic = gathered(
-            (WorkerTotals.of(each["labour"]) for each in records),
-            (Counter(dict(each["staleness"])) for each in records),
+            (WorkerTotals.of(entry["totals"]) for entry in records),
+            (Counter(dict(entry["staleness"])) for entry in records),
         )
         task.report(traffic.as_json(comm.size))
-        signal_number = 0 if task.is_done else max(tracker.stop - SIGNALLED, *(each["signal"] for each in records), 0)
+        signal_number = 0 if task.is_done else max(tracker.stop - SIGNALLED, *(entry["signal"] for entry in records), 0)
         task.save(comm.alone())
-    signal_number = share_ending(task, comm, signal_number)  # it is saved by then
+    signal_number = share_ending(task, comm, signal_number)  # no rank raises before the checkpoint is written
     if signal_number:
         raise task.interrupted(signal_number)
 
 
 def asynchronous(task: Task, comm: Communicator, plan: Plan, work: Work) -> Iterator[Step]:
-    """Run `task` as `plan` says: every worker does its `work`, at its own pace; then all have the same weights.
+    """Train `task` asynchronously against a parameter server. Call it on every rank of `comm`.
+
+    Each worker runs `work` without waiting for the others. When the returned iterator is exhausted, all ranks have the
+    same weights.
+
+    Args:
+        task: This rank's task.
+        comm: Communicator of all ranks, with any server ranks first.
+        plan: Parameter placement, server-side update and communication settings.
+        work: Training loop of one worker, which fetches and pushes through a `Replica`.
 
     Raises:
-        Interrupted: a signal came; a checkpoint was written.
-        PeerLost: a rank died that cannot be done without.
+        Interrupted: If a signal stopped the task. A checkpoint has been written.
+        PeerLost: If a rank has failed and the task cannot continue without it.
     """
     task.at_own_pace()
     if plan.hosting.copies > 1:

@@ -1,7 +1,7 @@
-"""An asynchronous task on dedicated parameter servers: the first ranks serve, and the others train.
+"""Asynchronous training with dedicated parameter servers: the first ranks serve, and the others train.
 
 Workers talk only to servers, and servers continue without failed workers, so a failed worker disturbs no other.
-`run_served` runs a task whose shards exist once. `replicated.run` reuses `run_worker` and `ServerRole`.
+`run_with_servers` runs a task without shard replication. `replicated.run` reuses `run_worker` and `ServerRole`.
 """
 
 from abc import ABC, abstractmethod
@@ -48,37 +48,41 @@ def survivors(comm: C, servers: int, *, copied: bool = False) -> C:
     """Return a communicator of the live ranks, in order, or `comm` if it cannot survive failures. Collective.
 
     The first `servers` ranks are servers. `PeerLost` is raised if all workers have failed, or any server has. With
-    replicated shards (`copied`), one live server is enough.
+    replicated shards (`replicated`), one live server is enough.
     """
     if Feature.FAILURES not in comm.provides:
         return comm
     alive = cast(C, comm.shrink())
-    dead = comm.failed()
-    lost = sum(rank < servers for rank in dead)
-    if (lost and not copied) or (copied and lost == servers) or alive.size <= servers - lost:
-        raise PeerLost(dead)
+    failed = comm.failed()
+    failed_servers = sum(rank < servers for rank in failed)
+    if (
+        (failed_servers and not copied)
+        or (copied and failed_servers == servers)
+        or alive.size <= servers - failed_servers
+    ):
+        raise PeerLost(failed)
     return alive
 
 
 def run_served(task: Task, comm: Communicator, plan: Plan, work: Work) -> Iterator[Step]:
-    """Run this rank's part of `task`, as a server or a worker, with one copy of each shard."""
+    """Run this rank's part of `task`, as a server or a worker, without shard replication."""
     servers, objective = plan.hosting.servers, task.objective
     comm = survivors(comm, servers)
-    numbers = torch.zeros(comm.size, dtype=torch.int64)
-    comm.allgather(torch.tensor([task.shard.rank]), numbers)
+    worker_indices = torch.zeros(comm.size, dtype=torch.int64)
+    comm.allgather(torch.tensor([task.shard.rank]), worker_indices)
     server_group = comm.split(0 if comm.rank < servers else None) if servers > 1 else comm.alone()
-    neighbours = find_neighbours(comm, servers, plan.workers_per_replica, task.shard.size)
+    replica_group = find_neighbours(comm, servers, plan.workers_per_replica, task.shard.size)
     shards = partition(len(objective.weights), servers, plan.hosting.placing, objective.weights.element_size())
-    unsent = handed_back(task, comm, numbers.tolist()) if plan.compresses else None
+    unsent = handed_back(task, comm, worker_indices.tolist()) if plan.compresses else None
     answer_type = Answer if plan.quorum is None else EpochAnswer
     if comm.rank < servers:
         assert server_group is not None
-        workers = {rank: Worker(int(numbers[rank])) for rank in range(servers, comm.size)}
+        workers = {rank: Worker(int(worker_indices[rank])) for rank in range(servers, comm.size)}
         yield from _ShardServerRole(task, comm, server_group, plan, shards, workers, answer_type).run()
         return
     client = Client(comm, shards, objective.buffers(), build_encoder(task, plan, unsent), answer_type)
-    replica = yield from run_worker(task, comm, plan, work, client, neighbours)
-    final, errors = client.farewell(replica.labour, replica.weights, replica.left_out)
+    replica = yield from run_worker(task, comm, plan, work, client, replica_group)
+    final, errors = client.farewell(replica.totals, replica.weights, replica.left_out)
     replica.close()
     task.errors[:] = errors
     if final.stop > SIGNALLED:
@@ -91,18 +95,18 @@ def build_encoder(task: Task, plan: Plan, unsent: Tensor | None) -> Encoder:
 
 
 def run_worker(
-    task: Task, comm: Communicator, plan: Plan, work: Work, client: BaseClient, neighbours: Communicator | None
+    task: Task, comm: Communicator, plan: Plan, work: Work, client: BaseClient, replica_group: Communicator | None
 ) -> Generator[Step, None, Replica]:
-    """Run a worker's `work` until its last push has arrived, and return its replica.
+    """Run a worker's training loop `work` until its last push has completed, and return its replica.
 
-    `comm` contains all ranks, servers first. `neighbours` contains the workers that share this replica, if any do.
+    `comm` contains all ranks, servers first. `replica_group` contains the workers that share this replica, if any do.
     """
     servers, initial_workers = client.shards.owners, task.shard.size
 
     def adopt_examples() -> None:
         task.shard = task.shard.adopting(client.roster(initial_workers))
 
-    build_replica = Replica if neighbours is None else partial(SharedReplica, neighbours)
+    build_replica = Replica if replica_group is None else partial(SharedReplica, replica_group)
     replica = build_replica(
         task,
         client,
@@ -117,7 +121,7 @@ def run_worker(
     )
     yield from work(task, replica)
     replica.end()
-    client.encoder.price(1)  # checkpoints store the residual as a step of the weights
+    client.encoder.price(1)  # checkpoints store the residual in units of weight change
     return replica
 
 
@@ -130,7 +134,10 @@ def summarize_traffic(tracker: EpochTracker, server: RequestHandler[Any], histog
 
 
 class ServerRole(ABC):
-    """One server's part of a task: it connects the request loop, which a subclass builds, to the task's epochs."""
+    """The lifecycle of a server rank in one task: serving requests, ending epochs and sharing the final weights.
+
+    A subclass builds the request loop.
+    """
 
     _server: RequestHandler[Any]
 
@@ -138,7 +145,7 @@ class ServerRole(ABC):
         self, task: Task, comm: Communicator, plan: Plan, shards: Partition, workers: Iterable[Worker]
     ) -> None:
         self._task, self._shards = task, shards
-        self._workers, self._paces = list(workers), Paces(comm.clock)
+        self._workers, self._meter = list(workers), Paces(comm.clock)
         task.optimizer(plan.rule, torch.zeros(0))  # only for the task to report the learning rate
         self._failed_earlier = frozenset(range(task.shard.size)) - {worker.number for worker in self._workers}
         self._quorum = quorum_of(plan.quorum, self._workers, task.shard, reassign=plan.hosting.reassign)
@@ -155,13 +162,13 @@ class ServerRole(ABC):
     def _conclude_epochs(self, conclude: Callable[[], None], staleness: float | None) -> None:
         """Report the workers' throughput and start the next epoch. The task must have the current weights."""
         totals = {worker.number: Totals(worker.applied, worker.waiting) for worker in self._workers}
-        self._task.tell(self._paces.since(totals), staleness)
+        self._task.tell(self._meter.since(totals), staleness)
         conclude()
         self._task.advance(self._task.epoch)
 
     @abstractmethod
     def _end_epochs(self, conclude: Callable[[], None], epochs: int, save: bool) -> None:
-        """On the first server: gather the weights, call `_conclude_epochs`, and write a checkpoint if `save`."""
+        """Gather the weights on the first server, call `_conclude_epochs`, and write a checkpoint if `save`."""
 
     @abstractmethod
     def _finish(self) -> None:
@@ -169,7 +176,10 @@ class ServerRole(ABC):
 
 
 class _ShardServerRole(ServerRole):
-    """The role of a `ShardServer`. All servers in `server_group` gather the weights and write checkpoints together."""
+    """The lifecycle of a server rank without shard replication.
+
+    All servers in `server_group` gather the weights and write checkpoints together.
+    """
 
     _server: ShardServer
 
@@ -213,12 +223,12 @@ class _ShardServerRole(ServerRole):
         self._gather_weights()
         histogram = self._store.staleness  # of this server's shards only
         total_staleness = sum(age * pushes for age, pushes in histogram.items())
-        self._conclude_epochs(conclude, self._paces.staleness(total_staleness, histogram.total()))
+        self._conclude_epochs(conclude, self._meter.staleness(total_staleness, histogram.total()))
         if save:
             self._task.save(self._server_group)
 
     def _follow_epoch_end(self, header: RequestHeader) -> None:
-        """Take part in the first server's `_end_epochs`."""
+        """Join the weight gather, and the checkpoint if any, that the first server starts at the end of an epoch."""
         self._gather_weights()
         self._task.advance(header.version)
         if header.kind == Kind.SAVE:

@@ -1,7 +1,7 @@
 """The server's side of the parameter-server protocol.
 
-`RequestHandler` receives the workers' requests and answers them in order of arrival. `ShardServer` completes it for
-shards that exist once, and `replicated.server.ReplicatedServer` for shards that have copies on other servers.
+`RequestHandler` receives the workers' requests and answers them in order of arrival. Its subclass `ShardServer` serves
+shards without replication, and `replicated.server.ReplicatedServer` serves shards that have copies on other servers.
 """
 
 from abc import ABC, abstractmethod
@@ -24,13 +24,13 @@ from anabranch.strategies.parameter_server.update import ShardStore
 
 @dataclass
 class Worker(Numbers):
-    """What a server knows of a worker.
+    """A server's record of one worker's progress.
 
     Attributes:
-        number: its, counted from 0.
-        taken: examples that it has begun.
-        applied: examples of the pushes that were applied.
-        waiting: seconds in which it has stood still.
+        number: Zero-based index of the worker.
+        taken: Number of examples that the worker has drawn.
+        applied: Number of examples in the worker's applied pushes.
+        waiting: Seconds for which the worker has been blocked.
     """
 
     number: int
@@ -40,66 +40,71 @@ class Worker(Numbers):
 
 
 class TaskTracker:
-    """What the first server tells to those who ask, and hears. Other servers track nothing: they use this one."""
+    """The interface through which a server records a task's progress and reads its status.
+
+    This base class does nothing. Only the first server tracks progress, with the subclass `EpochTracker`.
+    """
 
     def status(self) -> TaskStatus:
-        """How the task stands."""
+        """Return the current progress and stop code of the task."""
         return TaskStatus()
 
     def applied(self, examples: int, loss: float) -> None:
-        """A push was applied with so many examples and so great a sum of losses."""
+        """Record an applied push, with its number of `examples` and their summed `loss`."""
 
     def stopped(self, why: int) -> None:
-        """A worker had a signal to stop."""
+        """Record that a worker has received a signal and asks all ranks to stop."""
 
     def died(self, worker: Worker) -> None:
-        """A worker has died."""
+        """Record that `worker` has failed."""
 
     def finished(self, worker: Worker, epoch: int) -> None:
-        """A worker has finished its pass of `epoch`, and waits until that ends."""
+        """Record that `worker` has finished its data for `epoch` and is waiting for the epoch to end."""
 
     def settle(self) -> None:
-        """While a worker waits, after each request and each death: end the epoch if a quorum has finished."""
+        """End the epoch if enough workers have finished it.
+
+        Called after each request and each failure while any worker is waiting.
+        """
 
     def account(self) -> dict[str, Any]:
-        """All that a server must know that takes the count over."""
+        """Return the state that another server needs to take over progress tracking."""
         return {}
 
     def succeed(self, account: dict[str, Any]) -> None:
-        """Know what the account of the server that counts tells."""
+        """Restore progress from the state of the leading server's tracker."""
 
     def lead(self) -> None:
-        """Count from now on, in the place of a server that has died."""
+        """Take over progress tracking from a failed server."""
 
 
 class Waiting:
-    """Those of the `workers`, by rank, that the first server must tell of the end of an epoch.
+    """The workers that have finished their data and are waiting for the first server to end the epoch.
 
     Args:
-        workers: all.
-        tracker: ends the epochs.
-        clock: in seconds.
+        workers: All workers, by rank.
+        tracker: Tracker that ends the epochs.
+        clock: Function that returns the time in seconds.
     """
 
     def __init__(self, workers: Mapping[int, Worker], tracker: TaskTracker, clock: Callable[[], float]) -> None:
         self._workers, self._tracker, self._clock = workers, tracker, clock
-        self._since: dict[int, tuple[int, float]] = {}  # by rank: for the end of which epoch, and since when
+        self._since: dict[int, tuple[int, float]] = {}  # by rank: the awaited epoch, and the start of the wait
 
     def __len__(self) -> int:
-        """How many wait."""
         return len(self._since)
 
     def join(self, rank: int, epoch: int) -> None:
-        """It has finished its pass of `epoch`."""
+        """Register that the worker `rank` is waiting for `epoch` to end."""
         self._since[rank] = epoch, self._clock()
         self._tracker.finished(self._workers[rank], epoch)
 
     def leave(self, rank: int) -> bool:
-        """It waits no longer; whether it did."""
+        """Remove the worker `rank` from the waiting workers, and return whether it was waiting."""
         return self._since.pop(rank, None) is not None
 
     def settle(self) -> list[int]:
-        """End the epoch if it is time; the ranks that need not wait any more."""
+        """Update the waiting times, end the epoch if a quorum has finished, and return the ranks that can continue."""
         if not self._since:
             return []
         now = self._clock()
@@ -121,20 +126,20 @@ class RequestHandler(ABC, Generic[HeaderT]):
     """The request loop of one server. A subclass stores the shards, talks to the other servers and handles failures.
 
     Args:
-        comm: ranks 0, 1, … are the servers, the others are workers.
-        shards: the partition of the parameters over all servers.
-        workers: the workers that are alive at the start of the task, by rank.
-        initial_workers: the number of workers at the start of the run.
-        tracker: counts the task's progress.
-        charge: called with the number of updated weights, so that a simulation can advance its clock.
-        buffers: this rank's model buffers. The first server copies them from the first live worker.
-        codec: compresses pushes and fetches, or None.
-        header_type: the layout of request headers.
-        device: where the shards are.
+        comm: Communicator whose first ranks are the servers, followed by the workers.
+        shards: Partition of the parameters over all servers.
+        workers: Workers that are alive at the start of the task, by rank.
+        initial_workers: Number of workers at the start of the run.
+        tracker: Tracker of the task's progress.
+        charge: Callback that receives the number of updated weights, so that a simulation can advance its clock.
+        buffers: This rank's model buffers. The first server copies them from the first live worker.
+        codec: Codec that compresses pushes and fetches, or None.
+        header_type: Layout of request headers.
+        device: Device that holds the shards.
 
     Attributes:
-        worker_totals: the statistics of each worker that has finished, by rank. Complete only on the first server.
-        left_out: the examples that each finished worker skipped because a quorum ended the epoch, by rank.
+        worker_totals: Statistics of each worker that has finished, by rank. Complete only on the first server.
+        left_out: Number of examples that each finished worker skipped because a quorum ended the epoch, by rank.
     """
 
     def __init__(
@@ -160,7 +165,10 @@ class RequestHandler(ABC, Generic[HeaderT]):
         self._packed_buffers = torch.empty(sum(buffer.nbytes for buffer in buffers), dtype=torch.uint8, device=device)
 
     def serve(self) -> PushReports:
-        """Answer requests until every worker has finished or failed. Yield each push before the tracker counts it."""
+        """Answer requests until every worker has finished or failed.
+
+        Yields the example count and summed loss of each applied push, before the tracker counts it.
+        """
         header = self._header_type.room()
         while self._prepare_receive():
             try:
@@ -209,7 +217,7 @@ class RequestHandler(ABC, Generic[HeaderT]):
             self._comm.recv(self._packed_buffers, source, Tag.BUFFERS)
 
     def _record_push(self, source: int, header: HeaderT) -> PushReports:
-        """Count a push that has been applied, and adopt its buffers if it comes from the first live worker."""
+        """Count an applied push, and copy its model buffers if it comes from the first live worker."""
         if header.piece == 0 and self._buffers and source == min(self._get_live_workers()):
             unpack(self._packed_buffers, self._buffers)
         worker = self._workers[source]
@@ -229,7 +237,7 @@ class RequestHandler(ABC, Generic[HeaderT]):
 
     @abstractmethod
     def _prepare_receive(self) -> bool:
-        """Do the work that needs no further message. Return whether to wait for another message."""
+        """Do any pending work before the next receive, and return whether the server should keep receiving."""
 
     @abstractmethod
     def _route_message(self, source: int, header: HeaderT) -> PushReports:
@@ -265,18 +273,18 @@ class RequestHandler(ABC, Generic[HeaderT]):
 
 
 class ShardServer(RequestHandler[RequestHeader]):
-    """A server whose shards have no copies. It survives failed workers, but not a failed server.
+    """A parameter server without shard replication. It survives failed workers, but not a failed server.
 
     The other servers keep serving until the first one sends CLOSE, so that no rank waits for a server that has left.
     See `RequestHandler` for the arguments that are not listed here.
 
     Args:
-        store: this rank's shards.
-        on_gather: called on the other servers when the first one sends GATHER or SAVE.
-        answer_type: the layout of answer headers, which must match the clients'.
+        store: This rank's shards.
+        on_gather: Callback that runs on the other servers when the first one sends GATHER or SAVE.
+        answer_type: Layout of answer headers, which must match the clients'.
 
     Attributes:
-        unsent: each finished worker's compression residual [P], by rank. Only on the first server.
+        unsent: Each finished worker's compression residual [P], by rank. Only on the first server.
     """
 
     def __init__(
@@ -302,7 +310,7 @@ class ShardServer(RequestHandler[RequestHeader]):
         self._pending_sends: list[tuple[int, Request]] = []  # with the receiver's rank
 
     def dismiss(self, final: Final, errors: list[float]) -> None:
-        """Send every finished worker the reason for stopping, the errors of the epochs and the final weights.
+        """Send every finished worker the stop code, the error of each epoch and the final weights.
 
         All servers go through the workers in rank order. A worker receives its shards one after another from different
         servers, so servers that used different orders could deadlock.
@@ -335,7 +343,7 @@ class ShardServer(RequestHandler[RequestHeader]):
         return False
 
     def _release_waiting_workers(self) -> None:
-        """End the epoch if a quorum has finished it, and answer the workers that wait for that."""
+        """End the epoch if a quorum has finished it, and answer the workers that are waiting for it to end."""
         for rank in self._waiting.settle():
             if self._waiting.leave(rank):  # it may have failed in the meantime
                 self._send_status(rank, Tag.STATUS)

@@ -1,12 +1,16 @@
-"""Learners that push outer gradients, and the one rank that decides when to answer them: the syncer.
+"""The protocol of asynchronous local SGD: learners push outer gradients to one server rank, the syncer.
+
+The weights are divided into fragments, which are merged in round-robin order, one per turn. The strategy decides when
+the syncer merges and answers.
 
     learner                                      syncer
-    push: a report, Δ of a fragment        →     `receive`; the strategy merges pushes into the common weights
-    goes on, or waits                      ←     `answer`: the turn, that fragment, and those that the learner missed
-    farewell: Δ of all weights             →
+    push: a report, Δ of a fragment        →     `receive`; the strategy merges pushes into the global weights
+    keeps training, or waits               ←     `answer`: the turn, that fragment, and any that the learner missed
+    final push: Δ of all weights           →
                                            ←     the final weights
 
-A learner is sent nothing large that it has not asked for, so one that is away or dead holds up no memory and nobody.
+A learner only receives large messages that it has asked for, so a slow or failed one ties up no memory and blocks no
+other rank.
 """
 
 from collections import Counter
@@ -36,50 +40,57 @@ from anabranch.types import Step
 from anabranch.utils.fields import option
 
 SYNCER = Hosting("ranks", 1)
-_LEAST_GRACE = 1e-6  # seconds: where time stands still, all who are on their way come within any window
-_REPORT, _UP, _DOWN, _CALL = range(130, 134)  # tags
-_FAREWELL = -1  # in place of a turn
+_MIN_GRACE = 1e-6  # seconds; with a clock that does not advance, any positive timeout admits all pending pushes
+_REPORT, _UP, _DOWN, _CALL = range(130, 134)  # message tags
+_FINAL = -1  # sent in place of a turn to mark the last message
 
 
 def grace_option(default: float) -> Any:
-    """The field `grace`."""
-    return option(default, "how long the server waits for more workers, as a part of a round", least=0)
+    """Return the dataclass field for the `grace` option: the server's extra wait for stragglers."""
+    return option(default, "time that the server waits for more workers, as a fraction of a round", least=0)
 
 
 def check_syncer(hosting: Hosting, compress: str) -> None:
-    """Refuse any other server than one plain rank."""
+    """Raise `UsageError` unless `compress` is valid and `hosting` is one server rank with default settings."""
     codec(compress)
     if hosting != SYNCER:
         raise UsageError(
-            f"this strategy has one syncer: use {flag('server')} ranks:1, without {flag('copies')}, {flag('shards')} "
-            f"and {flag('reassign')}."
+            f"This strategy requires exactly one server rank with default settings. Use {flag('server')} ranks:1, and "
+            f"remove {flag('copies')}, {flag('shards')} and {flag('reassign')}."
         )
 
 
-def joined(task: Task, comm: Communicator, cuts: Sequence[slice], rule: Rule, compress: str) -> "Syncer | Learner":
-    """This rank's role, with the syncer's weights, whose fragments `cuts` are. Collective."""
+def joined(task: Task, comm: Communicator, fragments: Sequence[slice], rule: Rule, compress: str) -> "Syncer | Learner":
+    """Broadcast rank 0's weights, and return a `Syncer` on rank 0 and a `Learner` on the other ranks. Collective.
+
+    `fragments` are the slices of the weights that are synchronized separately.
+    """
     check_undivided(comm, "a strategy with a syncer")
     task.at_own_pace()
     comm, w = survivors(comm, 1), task.objective.weights
-    comm.allgather(torch.tensor([task.shard.rank]), numbers := torch.zeros(comm.size, dtype=torch.int64))
+    comm.allgather(torch.tensor([task.shard.rank]), worker_indices := torch.zeros(comm.size, dtype=torch.int64))
     task.keep("weights", w)
     comm.broadcast(w, root=0)
-    chosen = ready_for(codec(compress) or Whole(), w)
-    return Learner(task, comm, cuts, rule, chosen) if comm.rank else Syncer(task, comm, cuts, rule, chosen, numbers)
+    selected_codec = ready_for(codec(compress) or Whole(), w)
+    return (
+        Learner(task, comm, fragments, rule, selected_codec)
+        if comm.rank
+        else Syncer(task, comm, fragments, rule, selected_codec, worker_indices)
+    )
 
 
 @dataclass(frozen=True)
 class Push:
-    """What a learner has sent.
+    """A learner's outer gradient and progress report, as received by the syncer.
 
     Attributes:
-        rank: whose it is.
-        turn: of the syncer, as the learner knew it.
-        delta: the fragment as the learner got it, less what it is now; of a farewell, all weights.
-        counts: for each fragment the steps and the examples since the learner got it.
-        pace: seconds of a step, since the push before.
-        examples: since then.
-        loss: their sum.
+        rank: Rank of the learner.
+        turn: Last turn of the syncer that the learner had received.
+        delta: The fragment as the learner received it, minus its current value. A final push covers all weights.
+        counts: Number of steps and examples since the learner received each fragment.
+        pace: Seconds per step since the previous push.
+        examples: Number of examples since the previous push.
+        loss: Loss summed over these examples.
     """
 
     rank: int
@@ -92,87 +103,100 @@ class Push:
 
 
 class Syncer:
-    """Holds the common weights, which are its task's, and counts the epochs.
+    """The server rank of asynchronous local SGD, which holds the global weights in its task and counts the epochs.
 
     Attributes:
-        turn: how many merges there have been; fragment `turn % fragments` is the next.
-        known: by the rank of each learner that still works, the turn that it was last told.
-        farewells: of those that have ended.
+        turn: Number of merges so far. The next fragment to merge is `turn % fragments`.
+        learner_turns: Last turn sent to each learner that is still training, by rank.
+        final_pushes: Last push of each learner that has finished.
     """
 
     def __init__(
-        self, task: Task, comm: Communicator, cuts: Sequence[slice], rule: Rule, chosen: Codec, numbers: Tensor
+        self,
+        task: Task,
+        comm: Communicator,
+        fragments: Sequence[slice],
+        rule: Rule,
+        codec: Codec,
+        worker_indices: Tensor,
     ) -> None:
-        self._task, self._comm, self._codec, self.clock = task, comm, chosen, comm.clock
-        self._parts = [task.objective.weights[cut] for cut in cuts]
-        self._workers = {rank: Worker(number) for rank, number in enumerate(numbers.tolist()) if rank}
+        self._task, self._comm, self._codec, self.clock = task, comm, codec, comm.clock
+        self._fragments = [task.objective.weights[fragment] for fragment in fragments]
+        self._workers = {rank: Worker(number) for rank, number in enumerate(worker_indices.tolist()) if rank}
         self.turn, self.known, self.farewells = 0, dict.fromkeys(self._workers, 0), list[Push]()
-        self._leaving, self._labours, self._ages = list[Request](), list[WorkerTotals](), Counter[int]()
-        task.optimizer(rule, torch.zeros(0)).advance(task.epoch)  # tells the learning rate
-        self._paces = Paces(comm.clock)
-        self._tracker = EpochTracker(task, self._rest, frozenset(range(task.shard.size)) - set(numbers.tolist()))
+        self._pending_sends, self._worker_totals, self._staleness = (
+            list[Request](),
+            list[WorkerTotals](),
+            Counter[int](),
+        )
+        task.optimizer(rule, torch.zeros(0)).advance(task.epoch)  # only for the task to report the learning rate
+        self._meter = Paces(comm.clock)
+        self._tracker = EpochTracker(
+            task, self._end_epochs, frozenset(range(task.shard.size)) - set(worker_indices.tolist())
+        )
 
     def receive(self, until: float | None = None) -> Push | None:
-        """The next push; None if the clock passes `until` first, or a learner ends or dies."""
-        report = torch.empty(6 + 2 * len(self._parts), dtype=torch.float64)
+        """Return the next push, or None if the deadline `until` passes or a learner finishes or fails first."""
+        report = torch.empty(6 + 2 * len(self._fragments), dtype=torch.float64)
         working = len(self.known)
-        self._leaving = [request for request in self._leaving if not self._has_left(request)]
+        self._pending_sends = [request for request in self._pending_sends if not self._is_send_done(request)]
         if len(self.known) < working:
             return None
         try:
             rank = self._comm.recv(report, None, _REPORT, None if until is None else max(0.0, until - self.clock()))
-            return self._read(rank, report) if rank in self.known else None
+            return self._receive_push(rank, report) if rank in self.known else None
         except ReceiveTimeout:
             return None
-        except PeerLost as lost:
-            self._bury(lost)
+        except PeerLost as error:
+            self._remove_failed_learners(error)
             return None
 
     def window(self, seconds: float) -> float:
-        """When one of so many seconds from now ends."""
-        return self.clock() + max(seconds, _LEAST_GRACE)
+        """Return the clock time `seconds` from now, for use as the deadline of `receive`."""
+        return self.clock() + max(seconds, _MIN_GRACE)
 
     def steps_left(self) -> int:
-        """Return the steps that each remaining learner must make for all to reach the epoch limit; at least 1."""
+        """Return the number of steps that each remaining learner must take to reach the epoch limit, at least 1."""
         shard = self._task.shard
         examples = shard.total * self._task.stopping.limit - self._tracker.totals[0]
         return max(1, -(-examples * shard.steps // (shard.total * len(self.known))))
 
     def call(self, rank: int) -> None:
-        """Ask a learner for the fragment of this turn."""
+        """Ask the learner `rank` to push the fragment of the current turn."""
         self._send(rank, [torch.tensor([self.turn])], _CALL)
 
     def answer(self, pushes: Sequence[Push], steps: Callable[[Push], int]) -> Iterator[Step]:
-        """Count `pushes`, and bring their learners up to date; each is to push again after so many `steps`."""
-        yield from self._counted(pushes)
+        """Count the examples in `pushes`, and send each learner the fragments that were merged since its last update.
+
+        `steps` returns the number of steps after which the sender of a push should push again.
+        """
+        yield from self._count_pushes(pushes)
         copies: dict[int, Tensor] = {}
         for push in (push for push in pushes if push.rank in self.known):
-            missed = _missed(push.turn, self.turn, len(self._parts))
-            copies |= {p: self._parts[p].clone() for p in missed if p not in copies}
-            news = torch.tensor([self.turn, steps(push), self._task.epoch, self._tracker.stop])
+            missed = _find_missed_fragments(push.turn, self.turn, len(self._fragments))
+            copies |= {p: self._fragments[p].clone() for p in missed if p not in copies}
+            header = torch.tensor([self.turn, steps(push), self._task.epoch, self._tracker.stop])
             self.known[push.rank] = self.turn
-            self._ages[self.turn - push.turn - 1] += 1
-            self._send(push.rank, [news, *(copies[p] for p in missed)], _DOWN)
+            self._staleness[self.turn - push.turn - 1] += 1
+            self._send(push.rank, [header, *(copies[p] for p in missed)], _DOWN)
 
     def end(self) -> Iterator[Step]:
-        """Save, and give all the weights, into which the `farewells` have been merged.
+        """Write a checkpoint and send the final weights to all learners. Merge `final_pushes` before calling it.
 
-        Raises:
-            Interrupted: a signal has ended the task.
-            PeerLost: all learners are dead.
+        Raises `Interrupted` if a signal stopped the task, and `PeerLost` if all learners have failed.
         """
         task = self._task
-        yield from self._counted(self.farewells)
+        yield from self._count_pushes(self.farewells)
         task.check_finite()
-        traffic = self._tracker.traffic(self._labours, 0)
-        traffic.staleness.update(self._ages)
+        traffic = self._tracker.traffic(self._worker_totals, 0)
+        traffic.staleness.update(self._staleness)
         task.report(traffic.as_json(task.shard.size))
         task.save(self._comm.alone())
         stop, errors = self._tracker.stop, torch.tensor(task.errors, dtype=torch.float64)
         for push in self.farewells:
-            self._send(push.rank, [torch.tensor([_FAREWELL])], _CALL)
+            self._send(push.rank, [torch.tensor([_FINAL])], _CALL)
             self._send(push.rank, [torch.tensor([stop, len(errors)]), errors, task.objective.weights], _DOWN)
-        for request in self._leaving:
+        for request in self._pending_sends:
             with suppress(PeerLost):
                 request.wait()
         if not self.farewells:
@@ -180,9 +204,11 @@ class Syncer:
         if stop > SIGNALLED:
             raise task.interrupted(stop - SIGNALLED)
 
-    def _read(self, rank: int, report: Tensor) -> Push | None:
+    def _receive_push(self, rank: int, report: Tensor) -> Push | None:
         objective, (turn, pace, examples, loss, waiting, signal_number) = self._task.objective, report[:6].tolist()
-        delta = torch.empty_like(objective.weights if turn == _FAREWELL else self._parts[int(turn) % len(self._parts)])
+        delta = torch.empty_like(
+            objective.weights if turn == _FINAL else self._fragments[int(turn) % len(self._fragments)]
+        )
         self._comm.recv(message := room(self._codec, delta), rank, _UP)
         self._codec.decode(message, delta)
         objective.applied(len(delta))
@@ -193,24 +219,24 @@ class Syncer:
         if signal_number:
             self._tracker.stopped(SIGNALLED + int(signal_number))
         push = Push(rank, int(turn), delta, report[6:].view(-1, 2).tolist(), pace, int(examples), loss)
-        if turn == _FAREWELL:
-            self._comm.recv(labour := WorkerTotals.room(), rank, _UP)
-            self._labours.append(WorkerTotals.read(labour))
+        if turn == _FINAL:
+            self._comm.recv(totals := WorkerTotals.room(), rank, _UP)
+            self._worker_totals.append(WorkerTotals.read(totals))
             self.farewells.append(push)
             del self.known[rank]
         worker = self._workers[rank]
         worker.taken = worker.applied = worker.applied + push.examples
         worker.waiting = waiting
-        return None if turn == _FAREWELL else push
+        return None if turn == _FINAL else push
 
-    def _counted(self, pushes: Sequence[Push]) -> Iterator[Step]:
+    def _count_pushes(self, pushes: Sequence[Push]) -> Iterator[Step]:
         for push in (push for push in pushes if push.examples):
             yield self._task.tally(push.loss / push.examples, push.examples)
             self._tracker.applied(push.examples, push.loss)
 
-    def _rest(self, conclude: Callable[[], None], _epochs: int, save: bool) -> None:
-        totals = {one.number: Totals(one.applied, one.waiting) for one in self._workers.values()}
-        self._task.tell(self._paces.since(totals), None)
+    def _end_epochs(self, conclude: Callable[[], None], _epochs: int, save: bool) -> None:
+        totals = {worker.number: Totals(worker.applied, worker.waiting) for worker in self._workers.values()}
+        self._task.tell(self._meter.since(totals), None)
         conclude()
         self._task.advance(self._task.epoch)
         if save:
@@ -218,69 +244,88 @@ class Syncer:
 
     def _send(self, rank: int, messages: Sequence[Tensor], tag: int) -> None:
         try:
-            self._leaving.append(Every([self._comm.isend(x, rank, tag) for x in messages]))
-        except PeerLost as lost:
-            self._bury(lost)
+            self._pending_sends.append(Every([self._comm.isend(x, rank, tag) for x in messages]))
+        except PeerLost as error:
+            self._remove_failed_learners(error)
 
-    def _has_left(self, request: Request) -> bool:
+    def _is_send_done(self, request: Request) -> bool:
         try:
             return request.done()
-        except PeerLost as lost:
-            self._bury(lost)
+        except PeerLost as error:
+            self._remove_failed_learners(error)
             return True
 
-    def _bury(self, lost: PeerLost) -> None:
-        for rank in lost.ranks & self.known.keys():
+    def _remove_failed_learners(self, error: PeerLost) -> None:
+        for rank in error.ranks & self.known.keys():
             del self.known[rank]
             self._tracker.died(self._workers[rank])
 
 
 class Learner:
-    """Trains its own weights, and pushes the fragment whose turn it is."""
+    """A worker that trains its local weights and periodically pushes the change in one fragment to the syncer."""
 
-    def __init__(self, task: Task, comm: Communicator, cuts: Sequence[slice], rule: Rule, chosen: Codec) -> None:
-        self._task, self._comm, self._cuts, self._codec = task, comm, cuts, chosen
+    def __init__(self, task: Task, comm: Communicator, fragments: Sequence[slice], rule: Rule, codec: Codec) -> None:
+        self._task, self._comm, self._fragments, self._codec = task, comm, fragments, codec
         self._w, self._optimizer = task.objective.weights, task.optimizer(rule, task.objective.weights)
-        self._common, self._unsent = self._w.clone(), torch.zeros_like(self._w)
-        self._counts = np.zeros((len(cuts), 2))
-        self._turn, self._labour, self._began = 0, WorkerTotals(), comm.clock()
+        self._global_weights, self._residual = self._w.clone(), torch.zeros_like(self._w)
+        self._counts = np.zeros((len(fragments), 2))
+        self._turn, self._totals, self._start_time = 0, WorkerTotals(), comm.clock()
         self._steps, self._examples, self._loss, self._seconds = 0, 0, 0.0, 0.0  # since the last push
-        self._news, self._call, self._called = torch.zeros(4, dtype=torch.int64), torch.zeros(1, dtype=torch.int64), -1
-        self._calling, self._answer = comm.irecv(self._call, 0, _CALL), list[Request]()
+        self._answer_header, self._call_buffer, self._called_turn = (
+            torch.zeros(4, dtype=torch.int64),
+            torch.zeros(1, dtype=torch.int64),
+            -1,
+        )
+        self._call_request, self._answer = comm.irecv(self._call_buffer, 0, _CALL), list[Request]()
 
     def train(self, first: int, delay: int, *, waits: bool = True) -> Iterator[Step]:
-        """Push after the `first` steps, and then as the syncer says; take each answer `delay` steps after the push.
+        """Train until the syncer stops the task, pushing after `first` steps and then whenever the syncer specifies.
 
-        One that is late is waited for if the learner `waits`; else only when the next push is due.
+        Each answer is applied `delay` steps after its push. If the answer is late, the learner blocks at once if
+        `waits` is true, and otherwise only when the next push is due.
         """
         task = self._task
-        self._due, self._stop = min(first, task.shard.steps * (task.stopping.limit - task.epoch)), task.is_done
+        self._steps_until_push, self._stop = (
+            min(first, task.shard.steps * (task.stopping.limit - task.epoch)),
+            task.is_done,
+        )
         task.advance(task.epoch)
         batches = task.passes()
         while not self._stop:
-            began, batch = self._comm.clock(), next(batches)
+            step_start, batch = self._comm.clock(), next(batches)
             loss = task.objective.descend(batch, self._optimizer)
             yield task.step(loss, batch)
             self._counts += 1, len(batch)
             self._steps, self._examples = self._steps + 1, self._examples + len(batch)
-            self._loss, self._seconds = self._loss + loss * len(batch), self._seconds + self._comm.clock() - began
-            while self._seconds and self._calling.done():  # where steps take no time nobody is slow
-                self._called, self._calling = int(self._call), self._comm.irecv(self._call, 0, _CALL)
-            overdue = self._steps >= self._due or self._called > self._turn
-            ripe = self._steps >= delay and (waits or not self._seconds or Every(self._answer).done())
-            if self._answer and (ripe or overdue):
-                self._take_answer()
-            if not (self._answer or self._stop) and (self._steps >= self._due or self._called == self._turn):
-                cut = self._cuts[self._turn % len(self._cuts)]
-                self._answer = self._push(self._turn, cut)
-                self._answer += [self._comm.irecv(x, 0, _DOWN) for x in (self._news, self._common[cut])]
+            self._loss, self._seconds = self._loss + loss * len(batch), self._seconds + self._comm.clock() - step_start
+            while self._seconds and self._call_request.done():  # if steps take no time, there are no stragglers to call
+                self._called_turn, self._call_request = (
+                    int(self._call_buffer),
+                    self._comm.irecv(self._call_buffer, 0, _CALL),
+                )
+            overdue = self._steps >= self._steps_until_push or self._called_turn > self._turn
+            answer_ready = self._steps >= delay and (waits or not self._seconds or Every(self._answer).done())
+            if self._answer and (answer_ready or overdue):
+                self._apply_answer()
+            if not (self._answer or self._stop) and (
+                self._steps >= self._steps_until_push or self._called_turn == self._turn
+            ):
+                fragment = self._fragments[self._turn % len(self._fragments)]
+                self._answer = self._push(self._turn, fragment)
+                self._answer += [
+                    self._comm.irecv(x, 0, _DOWN) for x in (self._answer_header, self._global_weights[fragment])
+                ]
                 if not delay:
-                    self._take_answer()
-        self._end()
+                    self._apply_answer()
+        self._finish()
 
-    def _push(self, turn: int, cut: slice) -> list[Request]:
-        objective, labour, delta = self._task.objective, self._labour, self._common[cut] - self._w[cut]
-        self._codec.encode(delta, self._unsent[cut], message := room(self._codec, delta))
+    def _push(self, turn: int, fragment: slice) -> list[Request]:
+        objective, totals, delta = (
+            self._task.objective,
+            self._totals,
+            self._global_weights[fragment] - self._w[fragment],
+        )
+        self._codec.encode(delta, self._residual[fragment], message := room(self._codec, delta))
         objective.applied(round(self._codec.effort * len(delta)))
         pace = self._seconds / max(self._steps, 1)
         report = [
@@ -288,43 +333,43 @@ class Learner:
             pace,
             self._examples,
             float(self._loss),
-            labour.waiting,
+            totals.waiting,
             self._task.signal(),
             *self._counts.flat,
         ]
-        labour.computed = labour.pushed = labour.pushed + self._examples
-        labour.pushes, labour.pushed_bytes = labour.pushes + 1, labour.pushed_bytes + message.nbytes
+        totals.computed = totals.pushed = totals.pushed + self._examples
+        totals.pushes, totals.pushed_bytes = totals.pushes + 1, totals.pushed_bytes + message.nbytes
         self._steps, self._examples, self._loss, self._seconds = 0, 0, 0.0, 0.0
         contents = [message, packed(buffers)] if (buffers := objective.buffers()) else [message]
         first = self._comm.isend(torch.tensor(report, dtype=torch.float64), 0, _REPORT)
         return [first, *(self._comm.isend(x, 0, _UP) for x in contents)]
 
-    def _take_answer(self) -> None:
+    def _apply_answer(self) -> None:
         self._task.check_finite()  # the answer overwrites weights that the syncer may never have merged
-        began = self._comm.clock()
+        wait_start = self._comm.clock()
         Every(self._answer).wait()
-        turn, self._due, epoch, self._stop = self._news.tolist()
-        for number, p in enumerate(_missed(self._turn, turn, len(self._cuts))):
-            cut = self._cuts[p]
+        turn, self._steps_until_push, epoch, self._stop = self._answer_header.tolist()
+        for number, p in enumerate(_find_missed_fragments(self._turn, turn, len(self._fragments))):
+            fragment = self._fragments[p]
             if number:
-                self._comm.recv(self._common[cut], 0, _DOWN)
-            self._w[cut], self._counts[p] = self._common[cut], 0
-            self._labour.fetched_bytes += self._w[cut].nbytes
+                self._comm.recv(self._global_weights[fragment], 0, _DOWN)
+            self._w[fragment], self._counts[p] = self._global_weights[fragment], 0
+            self._totals.fetched_bytes += self._w[fragment].nbytes
         self._turn, self._answer = turn, []
         self._task.advance(epoch)
-        self._labour.fetches += 1
-        self._labour.waiting += self._comm.clock() - began
+        self._totals.fetches += 1
+        self._totals.waiting += self._comm.clock() - wait_start
 
-    def _end(self) -> None:
+    def _finish(self) -> None:
         comm, task = self._comm, self._task
-        Every(self._push(_FAREWELL, slice(None))).wait()
-        self._labour.seconds = comm.clock() - self._began
-        comm.send(self._labour.tensor(), 0, _UP)
-        self._calling.wait()
-        while int(self._call) != _FAREWELL:
-            comm.recv(self._call, 0, _CALL)
-        comm.recv(self._news[:2], 0, _DOWN)
-        stop, epochs = self._news[:2].tolist()
+        Every(self._push(_FINAL, slice(None))).wait()
+        self._totals.seconds = comm.clock() - self._start_time
+        comm.send(self._totals.tensor(), 0, _UP)
+        self._call_request.wait()
+        while int(self._call_buffer) != _FINAL:
+            comm.recv(self._call_buffer, 0, _CALL)
+        comm.recv(self._answer_header[:2], 0, _DOWN)
+        stop, epochs = self._answer_header[:2].tolist()
         comm.recv(errors := torch.empty(epochs, dtype=torch.float64), 0, _DOWN)
         comm.recv(self._w, 0, _DOWN)
         task.errors[:] = errors.tolist()
@@ -332,6 +377,6 @@ class Learner:
             raise task.interrupted(stop - SIGNALLED)
 
 
-def _missed(known: int, turn: int, fragments: int) -> list[int]:
-    """The fragments that were merged from the turn that is `known` on."""
-    return [each % fragments for each in range(known, min(turn, known + fragments))]
+def _find_missed_fragments(since: int, turn: int, fragments: int) -> list[int]:
+    """Return the indices of the fragments that were merged from turn `since` up to, but excluding, `turn`."""
+    return [merge % fragments for merge in range(since, min(turn, since + fragments))]

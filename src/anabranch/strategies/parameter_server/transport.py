@@ -11,48 +11,48 @@ from torch import Tensor
 from anabranch.comm.base import Request
 from anabranch.objectives.factors import SufficientFactors
 
-FINISHED, SIGNALLED = 1, 128  # why work stops: the second with a signal's number added to it
+FINISHED, SIGNALLED = 1, 128  # stop codes; the signal number is added to SIGNALLED
 
 
 class Numbers:
-    """For dataclasses whose fields are of the types int and float."""
+    """A mixin that converts a dataclass of int and float fields to and from a float64 tensor, for sending."""
 
     __dataclass_fields__: ClassVar[dict[str, Field[Any]]]
 
     def numbers(self) -> list[float]:
-        """In the order of the fields."""
+        """Return the field values as floats, in field order."""
         return [float(getattr(self, name)) for name in self.__dataclass_fields__]
 
     @classmethod
     def of(cls, numbers: Iterable[float]) -> Self:
-        """What `numbers()` gave."""
+        """Build an instance from its field values, in field order."""
         kinds = [field.type for field in cls.__dataclass_fields__.values()]
         return cls(*(value if kind is float else int(value) for kind, value in zip(kinds, numbers, strict=True)))
 
     def tensor(self) -> Tensor:
-        """[fields] float64."""
+        """Return the field values as a float64 tensor [fields]."""
         return torch.tensor(self.numbers(), dtype=torch.float64)
 
     @classmethod
     def room(cls) -> Tensor:
-        """Memory for one."""
+        """Return a zeroed float64 tensor [fields] into which one record can be received."""
         return torch.zeros(len(cls.__dataclass_fields__), dtype=torch.float64)
 
     @classmethod
     def read(cls, x: Tensor) -> Self:
-        """What `tensor()` gave."""
+        """Build an instance from a tensor of its field values."""
         return cls.of(x.tolist())
 
 
 @dataclass(frozen=True)
 class PushInfo:
-    """What a worker has done since its last note: it rides on a push.
+    """The metadata sent with a push: the worker's progress since its previous push.
 
     Attributes:
-        examples: whose gradients are in the push.
-        loss: summed over them.
-        waiting: seconds in which the worker has stood still for fetches and pushes.
-        worth: how long a step what is pushed is for each 1 in it.
+        examples: Number of examples whose gradients are in the push.
+        loss: Loss summed over these examples.
+        waiting: Seconds for which the worker was blocked on fetches and pushes.
+        step_scale: Change of a weight per unit of the pushed tensor, such as the learning rate of SGD.
     """
 
     examples: int = 0
@@ -63,13 +63,13 @@ class PushInfo:
 
 @dataclass(frozen=True)
 class TaskStatus:
-    """What a worker was last told.
+    """The global progress of a task, as last reported to a worker.
 
     Attributes:
-        examples: that all workers have used since the task began.
-        stop: 0: go on; FINISHED; or SIGNALLED and the number of a signal. Not 0 means to stop.
-        deaths: how many workers have died.
-        epoch: how many epochs have ended, where a quorum ends them.
+        examples: Number of examples that all workers have processed since the start of the task.
+        stop: Stop code: 0 to continue, `FINISHED`, or `SIGNALLED` plus a signal number.
+        deaths: Number of failed workers.
+        epoch: Number of completed epochs. Only used when a quorum ends the epochs.
     """
 
     examples: int = 0
@@ -79,20 +79,20 @@ class TaskStatus:
 
 
 class Fetch(Request, Protocol):
-    """Parameters on their way into the tensor that was given."""
+    """A pending fetch of the parameters into a destination tensor."""
 
     versions: Sequence[int]
-    """Of each shard, once it is done: how many pushes it had seen, at least."""
+    """A lower bound on each fetched shard's version (its number of applied pushes). Valid after completion."""
 
 
 class Transport(Protocol):
-    """The way to the shards of one task's parameters [P].
+    """A worker's interface for fetching and pushing the sharded parameters [P] of one task.
 
     Attributes:
-        status: of the task, as it was last told.
-        staleness: of this worker's pushes, where only the worker can know it.
-        fetched_bytes: of parameters, so far.
-        pushed_bytes: of what was pushed.
+        status: Last known progress of the task.
+        staleness: Staleness histogram of this worker's pushes. Empty if the servers measure staleness.
+        fetched_bytes: Total size of the parameters fetched so far.
+        pushed_bytes: Total size of the updates pushed so far.
     """
 
     status: TaskStatus
@@ -101,39 +101,36 @@ class Transport(Protocol):
     pushed_bytes: int
 
     def start_fetch(self, out: Tensor, taken: int) -> Fetch:
-        """Get the parameters into `out` [P]; `taken` are the examples that this worker has begun so far."""
+        """Start fetching the parameters into `out` [P]. `taken` counts the examples that this worker has drawn."""
         ...
 
     def start_push(
         self, x: Tensor, versions: Sequence[int], note: PushInfo, factors: Sequence[SufficientFactors] = ()
     ) -> Request:
-        """Push `x` [P], computed from shards of these `versions`. The contents of `x` are used up.
+        """Start pushing the update `x` [P], which was computed from shards of these `versions`.
 
-        Its `factors` may travel in place of a part of it.
+        `x` may be overwritten. Its sufficient `factors` may be sent in place of the corresponding slices.
         """
         ...
 
     def wish(self, why: int) -> None:
-        """Ask that all stop, for the reason `why`."""
+        """Ask all workers to stop, with the given stop code."""
         ...
-
-
-# What asynchronous work came to: whose gradients were used, how old they were, what was moved, who waited.
 
 
 @dataclass
 class WorkerTotals(Numbers):
-    """What one worker did in a task, in its own words.
+    """One worker's self-reported statistics for a task.
 
     Attributes:
-        computed: examples through the gradient.
-        pushed: examples whose gradients were pushed.
-        fetches: of all the parameters.
-        pushes: of a gradient or difference of all the parameters.
-        fetched_bytes: taken.
-        pushed_bytes: given.
-        seconds: from its first fetch to the end of its last push, by the world's clock.
-        waiting: seconds of these in which it stood still for a fetch or a push.
+        computed: Number of examples whose gradients were computed.
+        pushed: Number of examples whose gradients were pushed.
+        fetches: Number of fetches of the full parameter vector.
+        pushes: Number of pushes of a full gradient or weight delta.
+        fetched_bytes: Total size of the fetches.
+        pushed_bytes: Total size of the pushes.
+        seconds: Time from the first fetch to the end of the last push, by the backend's clock.
+        waiting: Part of `seconds` for which the worker was blocked on a fetch or a push.
     """
 
     computed: int = 0
@@ -148,18 +145,19 @@ class WorkerTotals(Numbers):
 
 @dataclass
 class Traffic:
-    """All that the workers of a task did.
+    """The example counts and communication statistics of all workers in a task.
 
     Attributes:
-        computed: examples through the gradient; of a dead worker those that it had begun, as far as it was heard.
-        pushed: examples whose gradients were sent.
-        applied: examples whose gradients have reached the parameters.
-        lost: examples that a worker had begun when it died.
-        dead: workers that died, counted from 0.
-        staleness: how many pushes of a shard came so many versions after the one that they were computed from.
-        labour: of those workers that came to the end, added up; `seconds` and `waiting` too.
-        left_out: examples that those workers have not used, for a quorum had ended the epochs; None without one.
-        dead_servers: that the task went on without, by their ranks; None where it could not have.
+        computed: Number of examples whose gradients were computed. For a failed worker, the last reported number of
+            examples that it had drawn.
+        pushed: Number of examples whose gradients were sent.
+        applied: Number of examples whose gradients were applied to the parameters.
+        lost: Number of examples that failed workers had drawn but not pushed.
+        dead: Zero-based indices of the failed workers.
+        staleness: Number of shard pushes with each staleness.
+        totals: Sum of the statistics, including the times, of the workers that finished.
+        left_out: Number of examples that these workers skipped because a quorum ended the epoch. None without a quorum.
+        dead_servers: Ranks of the failed servers. None if the task cannot survive a server failure.
     """
 
     computed: int = 0
@@ -173,46 +171,46 @@ class Traffic:
     dead_servers: list[int] | None = None
 
     def as_json(self, workers: int) -> dict[str, Any]:
-        """For the record: sums, rates and the histogram."""
-        work, alive = self.labour, workers - len(self.dead)
-        seconds = work.seconds / alive if alive else 0.0
+        """Return the totals, rates and staleness histogram in the format of the run summary."""
+        totals, alive = self.labour, workers - len(self.dead)
+        seconds = totals.seconds / alive if alive else 0.0
         examples = {"computed": self.computed, "pushed": self.pushed, "applied": self.applied, "lost": self.lost}
         return {
             "examples": examples | ({} if self.left_out is None else {"left_out": self.left_out}),
             "dead_workers": self.dead,
             **({} if self.dead_servers is None else {"dead_servers": self.dead_servers}),
-            "fetches": work.fetches,
-            "pushes": work.pushes,
-            "fetches_per_second": _rate(work.fetches, seconds),
-            "pushes_per_second": _rate(work.pushes, seconds),
-            "bytes_per_second": _rate(work.fetched_bytes + work.pushed_bytes, seconds),
-            "waiting": round(work.waiting / work.seconds, 6) if work.seconds else None,
+            "fetches": totals.fetches,
+            "pushes": totals.pushes,
+            "fetches_per_second": _rate(totals.fetches, seconds),
+            "pushes_per_second": _rate(totals.pushes, seconds),
+            "bytes_per_second": _rate(totals.fetched_bytes + totals.pushed_bytes, seconds),
+            "waiting": round(totals.waiting / totals.seconds, 6) if totals.seconds else None,
             "staleness": {str(age): self.staleness[age] for age in sorted(self.staleness)},
             "mean_staleness": mean(self.staleness),
         }
 
 
-def gathered(labours: Iterable[WorkerTotals], staleness: Iterable[Counter[int]]) -> Traffic:
-    """What workers did of whom none died and nothing was lost."""
-    total = Traffic(labour=added(labours))
+def gathered(worker_totals: Iterable[WorkerTotals], staleness: Iterable[Counter[int]]) -> Traffic:
+    """Combine per-worker statistics and staleness histograms, assuming that no worker failed and no push was lost."""
+    traffic = Traffic(labour=added(worker_totals))
     for histogram in staleness:
-        total.staleness.update(histogram)
-    total.computed, total.pushed = total.labour.computed, total.labour.pushed
-    total.applied = total.labour.pushed
-    return total
+        traffic.staleness.update(histogram)
+    traffic.computed, traffic.pushed = traffic.labour.computed, traffic.labour.pushed
+    traffic.applied = traffic.labour.pushed
+    return traffic
 
 
-def added(labours: Iterable[WorkerTotals]) -> WorkerTotals:
-    """The sums, field by field."""
-    columns = zip(*(labour.numbers() for labour in labours), strict=True)
+def added(worker_totals: Iterable[WorkerTotals]) -> WorkerTotals:
+    """Return the field-by-field sum of the workers' statistics."""
+    columns = zip(*(totals.numbers() for totals in worker_totals), strict=True)
     sums = [sum(column) for column in columns]
     return WorkerTotals.of(sums) if sums else WorkerTotals()
 
 
 def mean(histogram: Counter[int]) -> float | None:
-    """Of what the histogram counts; None where it is empty."""
+    """Return the mean of a histogram that maps values to counts, or None if it is empty."""
     pushes = histogram.total()
-    return round(sum(age * times for age, times in histogram.items()) / pushes, 6) if pushes else None
+    return round(sum(age * count for age, count in histogram.items()) / pushes, 6) if pushes else None
 
 
 def _rate(amount: float, seconds: float) -> float | None:

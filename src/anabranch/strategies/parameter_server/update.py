@@ -14,61 +14,70 @@ from anabranch.strategies.parameter_server.partition import Piece
 
 @dataclass(frozen=True)
 class Descend:
-    """Pushes are gradients, raw and summed; the server owns the update rule and its rate (Dean et al. 2012)."""
+    """The update type for pushes that are raw summed gradients: the server runs the optimizer `rule` on them.
+
+    The server owns the optimizer state and the learning rate, as in Dean et al. 2012.
+    """
 
     rule: Rule
 
     def __post_init__(self) -> None:
         if self.rule.decay != "all":
             raise UsageError(
-                f"{flag('decay')} {self.rule.decay} is for workers that update weights of their own, and here they "
-                f"push gradients: leave it out, or use {flag('strategy')} easgd."
+                f"{flag('decay')} {self.rule.decay} requires workers that update their own weights, but this strategy "
+                f"pushes gradients to a server. Remove {flag('decay')}, or use {flag('strategy')} easgd."
             )
 
     @property
     def owner_rule(self) -> Rule:
-        """Of the server: workers have clipped what they push, and to the norm of a shard there is no bound."""
+        """The optimizer settings for the server: `rule` without gradient clipping.
+
+        Workers clip the full gradient before pushing it, and the norm of a single shard is not limited.
+        """
         return replace(self.rule, clip_norm=None)
 
 
 @dataclass(frozen=True)
 class Add:
-    """Pushes are differences, which are added: w ← w + x."""
+    """The update type for pushes that are weight deltas, which the server adds to its weights: w ← w + x."""
 
 
 @dataclass(frozen=True)
 class Put:
-    """Pushes are weights, which overwrite those of the server: w ← x. What others have pushed meanwhile is lost."""
+    """The update type for pushes that overwrite the server's weights: w ← x.
+
+    Updates that other workers have pushed in the meantime are lost.
+    """
 
 
 Update = Descend | Add | Put
 
 
 class RateSchedule:
-    """The learning rate of a rule as its schedule has it, for those who apply the rule themselves."""
+    """The learning-rate schedule of an optimizer, for code that applies the update without an optimizer object."""
 
     def __init__(self, rule: Rule) -> None:
         self._optimizer = FlatOptimizer(rule, torch.zeros(0))
 
     def at(self, epoch: int) -> float:
-        """In `epoch` (counted from 0), which never falls."""
+        """Advance the schedule to the zero-based `epoch` and return its learning rate. `epoch` must never decrease."""
         self._optimizer.advance(epoch)
         return self._optimizer.learning_rate
 
     @property
     def worth(self) -> float:
-        """Of a gradient, where it has come to: see `FlatOptimizer`."""
+        """The current weight change per unit of gradient: the learning rate for SGD, and 1 for other optimizers."""
         return self._optimizer.worth
 
 
 class ShardStore:
-    """The shards of one owner: weights, versions, and what the update rule keeps of them.
+    """The weights, versions and optimizer state of the shards that one server holds.
 
     Args:
-        pieces: the shards.
-        weights: [P], all weights at the start; nothing else of them is kept.
-        update: what a push does.
-        optimizer: makes a rule's optimizer for the weights [n] of one shard.
+        pieces: Locations of this server's shards.
+        weights: Initial weights [P] of the full model. Only this server's shards are copied.
+        update: Operation that applies a push to a shard.
+        optimizer: Function that builds the optimizer for the weights [n] of one shard.
     """
 
     def __init__(
@@ -82,30 +91,32 @@ class ShardStore:
         self.versions = [0] * len(pieces)
         self.staleness: Counter[int] = Counter()
         self._pieces, self._update = pieces, update
-        self._parts = [self.memory[p.offset : p.offset + p.length] for p in pieces]
-        self._rooms = [torch.empty_like(part) for part in self._parts]
-        self._rules = [optimizer(update, part) for part in self._parts] if isinstance(update, Descend) else []
+        self._shard_weights = [self.memory[p.offset : p.offset + p.length] for p in pieces]
+        self._receive_buffers = [torch.empty_like(part) for part in self._shard_weights]
+        self._optimizers = (
+            [optimizer(update, part) for part in self._shard_weights] if isinstance(update, Descend) else []
+        )
 
     def read(self, slot: int) -> Tensor:
-        """A copy of a shard's weights."""
-        return self._parts[slot].clone()
+        """Return a copy of the weights [n] of the shard in `slot`."""
+        return self._shard_weights[slot].clone()
 
     def weights(self, slot: int) -> Tensor:
-        """A shard's weights [n] themselves."""
-        return self._parts[slot]
+        """Return the weights [n] of the shard in `slot`, without copying them."""
+        return self._shard_weights[slot]
 
     def room(self, slot: int) -> Tensor:
-        """Memory for what is pushed to a shard, until the next push."""
-        return self._rooms[slot]
+        """Return the buffer that receives pushes to the shard in `slot`. The next push overwrites it."""
+        return self._receive_buffers[slot]
 
     def apply(self, slot: int, x: Tensor, base: int) -> None:
-        """Do to a shard what a push of `x`, computed from its version `base`, does."""
+        """Apply the push `x` to the shard in `slot`, and record its staleness relative to the version `base`."""
         match self._update:
             case Descend():
-                self._rules[slot].step(x)
+                self._optimizers[slot].step(x)
             case Add():
-                self._parts[slot].add_(x)
+                self._shard_weights[slot].add_(x)
             case Put():
-                self._parts[slot].copy_(x)
+                self._shard_weights[slot].copy_(x)
         self.staleness[self.versions[slot] - base] += 1
         self.versions[slot] += 1

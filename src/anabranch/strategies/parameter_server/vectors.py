@@ -1,11 +1,12 @@
-"""Gradients on their way as vectors: of weight matrices the sufficient factors travel, and the receiver multiplies.
+"""Encoding of gradients as sufficient factors, which the receiver multiplies to rebuild each weight gradient.
 
-Chilimbi, Suzue, Apacible & Kalyanaraman 2014 ("Project Adam"): for k examples a fully connected layer [M, N] sends
-k (M + N) numbers in place of M · N. What has no such factors, biases and filters, travels as it is:
+For k examples, a fully connected layer [M, N] sends its k (M + N) errors δ and activations o in place of M · N gradient
+values (Chilimbi, Suzue, Apacible & Kalyanaraman 2014, "Project Adam"). Biases and convolution filters have no such
+factors and are sent dense:
 
     parameters      0 ··· W₁ ··· | b₁ | ········ W₂ ········ | b₂ |
     shard                  |———————————————————————————|
-    its message            b₁, then δ₁ₖ o₁ₖ and δ₂ₖ o₂ₖ: of δ only those units whose weights are in the shard
+    its message            b₁, then δ₁ₖ o₁ₖ and δ₂ₖ o₂ₖ, with δ only for the units whose weights are in the shard
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -23,43 +24,44 @@ from anabranch.strategies.parameter_server.transport import Numbers
 
 Push = Literal["gradients", "vectors", "auto"]
 GRADIENTS: Push = "gradients"
-EFFORT = 1 / 40  # of a row's part in a weight's gradient, in updates of a weight by SGD with momentum
-_DTYPES = {2: torch.bfloat16, 4: torch.float32, 8: torch.float64}  # by the bytes of a number
+EFFORT = 1 / 40  # cost of one multiply-add of the factors, relative to updating one weight by SGD with momentum
+_DTYPES = {2: torch.bfloat16, 4: torch.float32, 8: torch.float64}  # by element size in bytes
 
 
 def check_push(push: Push, compress: str) -> None:
-    """Refuse what no push is made of, and vectors that are to be compressed."""
+    """Raise `UsageError` if the push format is unknown, or if sufficient factors are combined with compression."""
     if push not in get_args(Push):
-        raise UsageError(f"{flag('push')} {push} is none of gradients, vectors and auto.")
+        raise UsageError(f"Invalid value {flag('push')} {push}. Choose gradients, sufficient-factors or auto.")
     if push != GRADIENTS and compress != NONE:
         raise UsageError(
-            f"{flag('compress')} {compress} is for gradients, and {flag('push')} {push} sends vectors: leave one out."
+            f"{flag('compress')} {compress} cannot be combined with {flag('push', push)}, because only dense gradients "
+            "can be compressed. Remove one of them."
         )
 
 
 def without_factors() -> UsageError:
-    """The error where vectors are wanted, and there are none."""
+    """Return the error to raise when sufficient factors are requested for a model that has none."""
     return UsageError(
-        f"{flag('push')} vectors needs fully connected layers whose gradient is one product, and here there are none "
-        f"(the parts of a split network have none, either): use {flag('push')} gradients."
+        f"{flag('push', 'vectors')} requires a fully connected layer whose gradient is a single matmul, but this model "
+        f"has none (model-parallel layers do not qualify). Use {flag('push')} gradients."
     )
 
 
 @dataclass(frozen=True)
 class Cut(Numbers):
-    """Factors as they lie in a message about the weights `start` to `stop`.
+    """The layout of one weight matrix's sufficient factors in a message, restricted to a range of the flat weights.
 
     Attributes:
-        start: of these weights, among all.
-        stop: the place behind them.
-        matrix: where the matrix begins.
-        into: its columns.
-        first: its first row that is concerned.
-        last: the row behind the last one.
-        rows: of both factors.
-        scale: of their product.
-        cost: an L2 penalty's factor.
-        itemsize: bytes of a number.
+        start: Index of the range's first weight in the flat weights.
+        stop: Index after the range's last weight.
+        matrix: Index of the matrix's first element in the flat weights.
+        into: Number of columns (input features) of the matrix.
+        first: First row of the matrix that overlaps the range.
+        last: Row after the last one that overlaps the range.
+        rows: Number of rows in each factor, typically the batch size.
+        scale: Multiplier of the product of the factors.
+        cost: Coefficient of the L2 penalty.
+        itemsize: Element size of the factors in bytes.
     """
 
     start: int
@@ -74,96 +76,109 @@ class Cut(Numbers):
     itemsize: int
 
     @classmethod
-    def out_of(cls, own: SufficientFactors, start: int, stop: int) -> "Cut":
-        """What the weights `start` to `stop` need of `own`."""
-        start, stop, (rows, into) = max(start, own.start), min(stop, own.stop), own.below.shape
-        first, last = (start - own.start) // into, -(-(stop - own.start) // into)
-        size = own.below.element_size()
-        return cls(start, stop, own.start, into, first, last, rows, own.scale, own.cost, size)
+    def out_of(cls, factors: SufficientFactors, start: int, stop: int) -> "Cut":
+        """Return the layout of the part of `factors` that the weights from `start` to `stop` need."""
+        start, stop, (rows, into) = max(start, factors.start), min(stop, factors.stop), factors.below.shape
+        first, last = (start - factors.start) // into, -(-(stop - factors.start) // into)
+        itemsize = factors.below.element_size()
+        return cls(start, stop, factors.start, into, first, last, rows, factors.scale, factors.cost, itemsize)
 
     @property
     def nbytes(self) -> int:
-        """Of both factors."""
+        """The size of both factor slices in bytes."""
         return self.rows * (self.last - self.first + self.into) * self.itemsize
 
 
 def chosen(
     factors: Iterable[SufficientFactors], push: Push, saves: Callable[[list[SufficientFactors]], bool]
 ) -> list[SufficientFactors]:
-    """Those of `factors` that travel in place of their gradients: with "vectors" all, with "auto" what `saves` bytes.
+    """Return the sufficient factors to send in place of dense gradients, according to the push format.
 
-    It is asked of all factors of one matrix, which several gradients have if they are summed.
+    "vectors" selects all factors, and "auto" selects the matrices for which `saves` returns True. `saves` receives all
+    factors of one matrix. There are several if gradients were accumulated.
     """
     if push == GRADIENTS:
         return []
-    found = []
-    for _, group in groupby(sorted(factors, key=_place), key=_place):
-        own = list(group)
-        if push == "vectors" or saves(own):
-            found += own
-    return found
+    selected = []
+    for _, group in groupby(sorted(factors, key=_get_start), key=_get_start):
+        matrix_factors = list(group)
+        if push == "vectors" or saves(matrix_factors):
+            selected += matrix_factors
+    return selected
 
 
 def saves_for(shards: Sequence[tuple[int, int]], itemsize: int) -> Callable[[list[SufficientFactors]], bool]:
-    """Whether the factors of a matrix are fewer bytes than its gradient, with numbers of `itemsize`, for these shards.
+    """Return a predicate that checks whether a matrix's sufficient factors are smaller than its dense gradient.
 
-    Each goes from one weight to another, and gets the activations for itself.
+    `shards` contains the (start, stop) range of each shard, and `itemsize` is the gradient's element size in bytes.
+    Each shard that overlaps the matrix needs its own copy of the activations.
     """
 
-    def saves(own: list[SufficientFactors]) -> bool:
-        start, stop = own[0].start, own[0].stop
-        cuts = [Cut.out_of(one, *shard) for one in own for shard in shards if shard[0] < stop and shard[1] > start]
+    def saves(matrix_factors: list[SufficientFactors]) -> bool:
+        start, stop = matrix_factors[0].start, matrix_factors[0].stop
+        cuts = [
+            Cut.out_of(factor, *shard)
+            for factor in matrix_factors
+            for shard in shards
+            if shard[0] < stop and shard[1] > start
+        ]
         return sum(cut.nbytes for cut in cuts) < (stop - start) * itemsize
 
     return saves
 
 
 def packed(factors: Iterable[SufficientFactors], start: int, stop: int) -> tuple[list[Cut], list[Tensor]]:
-    """What the weights `start` to `stop` need of `factors`, as parts of a message."""
-    own = [one for one in factors if one.start < stop and one.stop > start]
-    own.sort(key=lambda one: (-one.below.element_size(), one.start))  # so every number is at a multiple of its size
-    cuts = [Cut.out_of(one, start, stop) for one in own]
-    pairs = [(one.above[:, cut.first : cut.last], one.below) for one, cut in zip(own, cuts, strict=True)]
-    return cuts, [_bytes(part) for pair in pairs for part in pair]
+    """Return the layouts and byte tensors of the factor slices that the weights from `start` to `stop` need."""
+    overlapping = [factor for factor in factors if factor.start < stop and factor.stop > start]
+    overlapping.sort(
+        key=lambda factor: (-factor.below.element_size(), factor.start)
+    )  # widest first keeps every element aligned
+    cuts = [Cut.out_of(factor, start, stop) for factor in overlapping]
+    pairs = [
+        (factor.above[:, cut.first : cut.last], factor.below) for factor, cut in zip(overlapping, cuts, strict=True)
+    ]
+    return cuts, [_as_bytes(part) for pair in pairs for part in pair]
 
 
 def in_order(cuts: Iterable[Cut]) -> list[Cut]:
-    """Cuts of whole matrices as `packed` has them."""
+    """Sort the factor layouts of whole matrices into message order: by decreasing element size, then by position."""
     return sorted(cuts, key=lambda cut: (-cut.itemsize, cut.start))
 
 
 def encode(x: Tensor, factors: Iterable[SufficientFactors], start: int, stop: int) -> tuple[list[Cut], Tensor]:
-    """The message that tells the gradient `x` [P] of the weights `start` to `stop`, and its cuts.
+    """Encode the slice from `start` to `stop` of the gradient `x` [P]. Return the factor layouts and the message.
 
-    Args:
-        x: the gradient.
-        factors: that take the place of a part of it.
-        start: the first weight.
-        stop: the one behind the last.
+    The message contains the dense values of the ranges that `factors` do not cover, followed by the factors.
     """
     cuts, vectors = packed(factors, start, stop)
-    return cuts, torch.cat([*(_bytes(x[begin:end]) for begin, end in uncut(cuts, start, stop)), *vectors])
+    return cuts, torch.cat([*(_as_bytes(x[begin:end]) for begin, end in uncut(cuts, start, stop)), *vectors])
 
 
 def size(cuts: Sequence[Cut], start: int, stop: int, itemsize: int) -> int:
-    """Bytes of the message with these `cuts` about the weights `start` to `stop`."""
+    """Return the size in bytes of a push to the weights from `start` to `stop` with the factor slices `cuts`."""
     plain = sum(end - begin for begin, end in uncut(cuts, start, stop)) * itemsize
     return plain + sum(cut.nbytes for cut in cuts)
 
 
 def decode(message: Tensor, cuts: Sequence[Cut], start: int, weights: Tensor, out: Tensor) -> None:
-    """Write to `out` [n] the gradient of the `weights` [n] from `start` on, as `message` tells it."""
-    place = 0
+    """Rebuild a shard's gradient in `out` [n] from a `message` of dense values and sufficient factors.
+
+    `weights` [n] are the shard's weights, which begin at index `start` of the flat weights.
+    """
+    offset = 0
     out.zero_()
     for begin, end in uncut(cuts, start, start + len(out)):
-        size = (end - begin) * out.element_size()
-        out[begin - start : end - start] = message[place : place + size].view(out.dtype)
-        place += size
-    add_products(message[place:], cuts, start, weights, out)
+        nbytes = (end - begin) * out.element_size()
+        out[begin - start : end - start] = message[offset : offset + nbytes].view(out.dtype)
+        offset += nbytes
+    add_products(message[offset:], cuts, start, weights, out)
 
 
 def add_products(message: Tensor, cuts: Iterable[Cut], start: int, weights: Tensor, out: Tensor) -> None:
-    """Add to `out` [n], of the `weights` [n] from `start` on, what the factors in `message` are the gradients of."""
+    """Multiply the sufficient factors in `message`, and add the resulting gradients and L2 terms to `out` [n].
+
+    `out` and `weights` [n] begin at index `start` of the flat weights.
+    """
     for cut in cuts:
         numbers = message[: cut.nbytes].view(_DTYPES[cut.itemsize])
         above, below = torch.split(numbers, [cut.rows * (cut.last - cut.first), cut.rows * cut.into])
@@ -175,12 +190,12 @@ def add_products(message: Tensor, cuts: Iterable[Cut], start: int, weights: Tens
 
 
 def effort(cuts: Iterable[Cut]) -> int:
-    """What it takes to multiply the factors, in updates of a weight."""
+    """Return the cost of multiplying the sufficient factors described by `cuts`, in weight updates."""
     return round(sum(EFFORT * cut.rows * (cut.stop - cut.start) for cut in cuts))
 
 
 def uncut(cuts: Iterable[Cut], start: int, stop: int) -> Iterator[tuple[int, int]]:
-    """What lies between the cuts, from one weight to another."""
+    """Yield the (start, stop) ranges of weights that no factor slice covers, and that are therefore sent dense."""
     for begin, end in sorted({(cut.start, cut.stop) for cut in cuts}):
         if begin > start:
             yield start, begin
@@ -190,17 +205,17 @@ def uncut(cuts: Iterable[Cut], start: int, stop: int) -> Iterator[tuple[int, int
 
 
 def _multiply(above: Tensor, below: Tensor, cut: Cut, out: Tensor) -> None:
-    """Add the product to `out` [n], which may be a part of its rows."""
+    """Add the scaled product of two factors to `out` [n], which may begin or end in the middle of a matrix row."""
     if above.dtype == out.dtype and len(out) == (cut.last - cut.first) * cut.into:
         out.view(-1, cut.into).addmm_(above.t(), below, alpha=cut.scale)
         return
-    before = cut.start - cut.matrix - cut.first * cut.into
-    out.add_((above.t() @ below).view(-1)[before : before + len(out)], alpha=cut.scale)
+    offset = cut.start - cut.matrix - cut.first * cut.into
+    out.add_((above.t() @ below).view(-1)[offset : offset + len(out)], alpha=cut.scale)
 
 
-def _bytes(x: Tensor) -> Tensor:
+def _as_bytes(x: Tensor) -> Tensor:
     return x.reshape(-1).contiguous().view(torch.uint8)
 
 
-def _place(one: SufficientFactors) -> int:
-    return one.start
+def _get_start(factor: SufficientFactors) -> int:
+    return factor.start
