@@ -1,6 +1,6 @@
 """Anabranch: distributed neural-network training, simulated and on MPI, with the same code.
 
-What a program may use is here, and imported when it is looked up: `import anabranch` waits for nothing.
+The public names are imported lazily, on first access, so that `import anabranch` is fast.
 """
 
 import importlib
@@ -88,7 +88,7 @@ _PUBLIC = {
     **dict.fromkeys(("LogPartition", "log_partition"), "anabranch.objectives.evaluation.partition"),
     "Rule": "anabranch.optim",
 }
-"""Where each public name is found."""
+"""The module that provides each public name."""
 
 install_aliases()
 

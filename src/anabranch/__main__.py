@@ -1,4 +1,4 @@
-"""`python -m anabranch`: the command line."""
+"""The entry point of `python -m anabranch`."""
 
 import sys
 

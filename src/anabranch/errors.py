@@ -1,4 +1,4 @@
-"""One tree of exceptions. A user meets each as one sentence: what was wrong, and what to do about it."""
+"""Anabranch's exceptions, and helpers that build their messages."""
 
 import difflib
 import re
@@ -9,106 +9,119 @@ from pathlib import Path
 from anabranch.utils.formatting import quoted, visible
 from anabranch.utils.option_names import to_standard_name, to_standard_value
 
-_OPTION = re.compile("\0([a-z_]+)(?:=([^\0]*))?\0")  # as `flag` marks it: no path and no argument holds a zero byte
-_A_FOLDER = "resume"  # the option whose value is one in commands, and True in programs
+_OPTION = re.compile("\0([a-z_]+)(?:=([^\0]*))?\0")  # written by `flag`; paths and arguments cannot contain NUL
+_RESUME = "resume"  # takes a directory on the command line, but True in Python
 
 
 def flag(name: str, value: object = None) -> str:
-    """An option in the sentence of an error, which keeps it as such, for each surface spells options in its own way.
+    """Return a placeholder for the option `name`, for use in the message of an `AnabranchError`.
 
-    `name` is that of `config.toml`: "batch_size". A `value` belongs to the option where programs give another one.
+    The placeholder is shown as `--batch-size` on the command line and as `batch_size` in Python.
+
+    Args:
+        name: Name of the option as in `config.toml`, such as "batch_size".
+        value: Value to show with the option, as `--name value` or `name='value'`.
     """
     name, value = to_standard_name(name), to_standard_value(name, value)
     return f"\0{name}\0" if value is None else f"\0{name}={value}\0"
 
 
 class AnabranchError(Exception):
-    """Anything that Anabranch says to a user. `exit_code` is what the command line ends with."""
+    """The base class of all errors that Anabranch reports to users. `exit_code` is the command's exit status."""
 
     exit_code = 1
     of_rank: int | None = None
-    """Whose failure it tells, where the sentence says so itself."""
+    """The rank that failed, if the message already names it. The command line then does not append a rank."""
 
     def __str__(self) -> str:
-        """As a command says it: `--batch-size`."""
+        """Return the message with options spelled as command-line flags, such as `--batch-size`."""
         return visible(_OPTION.sub(_as_flag, self.marked))
 
     @property
     def marked(self) -> str:
-        """The sentence with its options as `flag` marks them, to be part of another error's."""
+        """The message with its option placeholders (see `flag`) intact, for embedding in another error's message."""
         return super().__str__()
 
     def in_python(self) -> str:
-        """As a program says it: `batch_size`; a run goes on by `resume=True`, wherever its folder is."""
+        """Return the message with options spelled as Python arguments, such as `batch_size` or `resume=True`."""
         return visible(_OPTION.sub(_as_argument, self.marked))
 
 
-def _as_flag(found: re.Match[str]) -> str:
-    name, value = f"--{found[1].replace('_', '-')}", found[2]
+def _as_flag(match: re.Match[str]) -> str:
+    name, value = f"--{match[1].replace('_', '-')}", match[2]
     if not value:
         return name
-    return f"{name} {quoted(Path(value) if found[1] == _A_FOLDER else value)}"
+    return f"{name} {quoted(Path(value) if match[1] == _RESUME else value)}"
 
 
-def _as_argument(found: re.Match[str]) -> str:
-    return found[1] + ("" if not found[2] else "=True" if found[1] == _A_FOLDER else f"={found[2]!r}")
+def _as_argument(match: re.Match[str]) -> str:
+    return match[1] + ("" if not match[2] else "=True" if match[1] == _RESUME else f"={match[2]!r}")
 
 
 class UsageError(AnabranchError):
-    """An option, name, size or path is wrong, and nothing has run yet."""
+    """An invalid option, name, size or path, detected before any work starts."""
 
     exit_code = 2
 
 
 class DataError(AnabranchError):
-    """A data set's content is damaged or does not mean what it should."""
+    """A dataset whose content is corrupt or cannot be interpreted."""
 
 
 class StorageError(AnabranchError):
-    """A file could not be written (permissions, full disk)."""
+    """A failure to write a file, for example because of permissions or a full disk."""
 
 
 class CheckpointError(AnabranchError):
-    """A checkpoint is missing, damaged, or belongs to another run."""
+    """A checkpoint that is missing, is corrupt or belongs to another run."""
 
 
 class DivergedError(AnabranchError):
-    """The loss or the weights are no longer finite."""
+    """An error raised when the loss or the weights become infinite or NaN."""
 
     remedy = "use a lower learning rate"
 
 
 class CommunicationError(AnabranchError):
-    """The ranks do not fit together: operations, shapes or counts differ between them."""
+    """A communication failure, for example because ranks disagree on an operation, a shape or a count."""
 
 
 class DeadlockError(CommunicationError):
-    """Every rank waits for another one."""
+    """A deadlock: every rank is waiting for another rank."""
 
 
 class ReceiveTimeout(CommunicationError):
-    """No message came within the time that `recv` was given."""
+    """An error raised when no message arrives within the timeout of `recv`."""
 
 
 class PeerLost(CommunicationError):
-    """A rank that this operation needs is dead: `who`, which `ranks` are in the communicator that raised."""
+    """An error raised when a communication operation needs a rank whose process has died.
+
+    Args:
+        ranks: The failed ranks, numbered as in the communicator that raises the error.
+        sentence: The error message. Default: a message that names the failed ranks and advises resuming.
+        who: Description of the failed ranks, such as "every server". Default: their numbers.
+    """
 
     def __init__(self, ranks: Iterable[int], sentence: str = "", who: str = "") -> None:
         self.ranks = frozenset(ranks)
         names = ", ".join(str(rank) for rank in sorted(self.ranks)) or "unknown"
         self.who = who or f"rank {names}"
-        usual = f"{self.who} is lost: start again with {flag('resume')}, which continues from the last checkpoint."
-        super().__init__(sentence or usual)
+        default = f"Lost contact with {self.who}. Restart with {flag('resume')} to continue from the last checkpoint."
+        super().__init__(sentence or default)
 
 
 class RankFailed(CommunicationError):
-    """Another rank has raised an exception, which ends the work of all; their processes live on."""
+    """An error raised on the remaining ranks when one rank raises an exception. All processes stay alive."""
 
 
 class RunLost(AnabranchError):
-    """A process has died, and the run with it: it can go on from its last checkpoint.
+    """An error raised when a process dies and ends the run. The run can be resumed from its last checkpoint.
 
-    `lost` says who it was, and `folder` where the run is, if it has come so far.
+    Args:
+        lost: Description of the failed process, such as "rank 3".
+        sentence: The error message.
+        folder: The run directory, or None if the run failed before it had one.
     """
 
     def __init__(self, lost: str, sentence: str, folder: str | None = None) -> None:
@@ -117,13 +130,14 @@ class RunLost(AnabranchError):
 
 
 class Unsupported(CommunicationError):
-    """This communicator cannot do what was asked; `Communicator.provides` says beforehand."""
+    """An operation that the communicator does not support. Use `Communicator.provides` to check in advance."""
 
 
 class Interrupted(AnabranchError):
-    """A signal asked the run to stop; a checkpoint was written first.
+    """An error raised when a signal stops a run, after the run has written a checkpoint if it can.
 
-    `agreed` says that all ranks end so, by themselves.
+    Attributes:
+        agreed: Whether all ranks raise this error together, so that none has to be aborted.
     """
 
     agreed = True
@@ -134,27 +148,33 @@ class Interrupted(AnabranchError):
 
 
 def no_mpi_library() -> UsageError:
-    """The error for a machine where mpi4py finds no MPI to load."""
+    """Return the error to raise when mpi4py cannot find an MPI library."""
     return UsageError(
-        "no MPI library found: load your cluster's MPI module, or install one with  pip install 'anabranch[mpi]'"
+        "No MPI library was found. Load your cluster's MPI module, or run `pip install 'anabranch[mpi]'`."
     )
 
 
 def unknown_name(kind: str, name: str, known: Iterable[str]) -> UsageError:
-    """The error for a name that is in no catalogue, with the nearest known name, if any is near."""
+    """Return the error for an unknown `name` of a `kind` of thing, such as "strategy".
+
+    The message suggests the closest of the `known` names, or lists them all if none is close.
+    """
     names = sorted(known)
-    near = difflib.get_close_matches(name, names, n=1, cutoff=0.5)
-    hint = f"did you mean '{near[0]}'?" if near else f"choose one of: {', '.join(names)}."
-    return UsageError(f"unknown {kind} '{name}': {hint}")
+    matches = difflib.get_close_matches(name, names, n=1, cutoff=0.5)
+    hint = f"Did you mean '{matches[0]}'?" if matches else f"Choose one of: {', '.join(names)}."
+    return UsageError(f"Unknown {kind} '{name}'. {hint}")
 
 
 @contextmanager
-def speaking_python() -> Iterator[None]:
-    """Have sentences name options as `fit` calls them: batch_size, not --batch-size."""
+def using_python_option_names() -> Iterator[None]:
+    """Re-raise errors from the block with options spelled as in Python: `batch_size` instead of `--batch-size`."""
     try:
         yield
     except Interrupted as error:
-        again = f"{str(error).rstrip('.')}: go on by the same fit with resume=True."
-        raise Interrupted(error.exit_code - 128, again) from error
+        message = f"{str(error).rstrip('.')}. To continue, repeat the call to fit with resume=True."
+        raise Interrupted(error.exit_code - 128, message) from error
     except (UsageError, DataError) as error:
         raise type(error)(error.in_python()) from error
+
+
+speaking_python = using_python_option_names  # deprecated

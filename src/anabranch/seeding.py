@@ -1,4 +1,4 @@
-"""Seeds made from parts, such as (seed, epoch, rank), so that every use of chance has a stream of its own."""
+"""Seeds derived from tuples such as (seed, epoch, rank), so that each use of randomness has its own RNG stream."""
 
 import random
 from contextlib import AbstractContextManager
@@ -15,11 +15,12 @@ _CPU = torch.device("cpu")
 
 
 def derive_seed(*parts: int) -> int:
-    """A seed in [0, 2^63) that depends on every part and on their order; the same parts always give the same seed.
+    """Return a deterministic seed in [0, 2^63) derived from the integers `parts`.
 
-    Parts are taken modulo 2^64, so negative numbers are allowed. Their number counts too: (1,) and (1, 0) differ.
+    The seed depends on their values, order and count: (1,) and (1, 0) give different seeds. Values are taken modulo
+    2^64, so they may be negative.
     """
-    # SeedSequence treats trailing zeros as absent, and needs nonnegative words: hence the count and the modulus.
+    # SeedSequence ignores trailing zeros and needs nonnegative words, hence the count and the modulus.
     entropy = [len(parts), *(int(part) % _UINT64 for part in parts)]
     words = [word for value in entropy for word in (value & 0xFFFFFFFF, value >> 32)]
     state = np.random.SeedSequence(words).generate_state(1, np.uint64)
@@ -27,17 +28,17 @@ def derive_seed(*parts: int) -> int:
 
 
 def generator(*parts: int) -> torch.Generator:
-    """A CPU generator seeded with `derive_seed(*parts)`."""
+    """Return a CPU `torch.Generator` seeded with `derive_seed(*parts)`."""
     return torch.Generator().manual_seed(derive_seed(*parts))
 
 
 def numpy_generator(*parts: int) -> np.random.Generator:
-    """As `generator`, of NumPy: ten times as fast where single numbers are drawn."""
+    """Return a NumPy generator seeded with `derive_seed(*parts)`. It draws scalars ten times faster than torch."""
     return np.random.Generator(np.random.SFC64(derive_seed(*parts)))
 
 
 def global_generators(device: torch.device) -> list[torch.Generator]:
-    """Those from which torch's modules on `device` draw: the CPU's, and the device's if it has any."""
+    """Return torch's default RNGs for modules on `device`: the CPU generator, and the device's if it has one."""
     if device.type in ("cpu", "meta"):
         return [torch.default_generator]
     generators = getattr(torch.get_device_module(device), "default_generators", None)  # MPS has no such list

@@ -1,4 +1,4 @@
-"""The small frozen records that pass between the parts."""
+"""Small frozen dataclasses that are shared across the package."""
 
 from dataclasses import dataclass
 from typing import Any
@@ -6,15 +6,18 @@ from typing import Any
 from torch import Tensor, nn
 
 Inputs = tuple[tuple[Tensor, ...], dict[str, Tensor]]
-"""What a module with several inputs is called with: by their places, and by their names."""
+"""The positional and keyword arguments of a module that takes several inputs."""
 
 
 @dataclass(frozen=True, slots=True)
 class Batch:
-    """One minibatch: `x` [batch, features] floating point or integer ids, `y` [batch] int64 (classes), [batch, …]
-    floating point (targets of a regression), or None where there are no labels.
+    """One minibatch of inputs and targets.
 
-    Where a module has several inputs they are `inputs`, each [batch, …], and `x` is the first of them.
+    Attributes:
+        x: Inputs [batch, features], as floating-point values or integer ids.
+        y: Class labels [batch] as int64, floating-point regression targets [batch, …], or None for unlabeled data.
+        inputs: Positional and keyword arguments, each [batch, …], for a module that takes several inputs. `x` is then
+            the first of these tensors.
     """
 
     x: Tensor
@@ -26,41 +29,45 @@ class Batch:
 
     def __str__(self) -> str:
         if self.inputs is None:
-            return f"a batch {list(self.x.shape)}"
-        places, names = self.inputs
-        shapes = [*(str(list(x.shape)) for x in places), *(f"{name} {list(x.shape)}" for name, x in names.items())]
+            return f"a batch of shape {list(self.x.shape)}"
+        args, kwargs = self.inputs
+        shapes = [*(str(list(x.shape)) for x in args), *(f"{name} {list(x.shape)}" for name, x in kwargs.items())]
         return f"the inputs {', '.join(shapes)}"
 
     @property
     def tensors(self) -> tuple[Tensor, ...]:
-        """All inputs of the module, positional ones first."""
+        """All input tensors of the batch, with the positional inputs first."""
         return (self.x,) if self.inputs is None else (*self.inputs[0], *self.inputs[1].values())
 
     def split(self, parts: int) -> list["Batch"]:
-        """The same examples in so many batches, as equal as can be."""
-        xs, places, names = self.x.tensor_split(parts), *(self.inputs or ((), {}))
+        """Split the batch into `parts` batches whose sizes differ by at most one example."""
+        xs, args, kwargs = self.x.tensor_split(parts), *(self.inputs or ((), {}))
         ys = [None] * parts if self.y is None else self.y.tensor_split(parts)
-        found = []
-        for number, (x, y) in enumerate(zip(xs, ys, strict=True)):
-            first = tuple(each.tensor_split(parts)[number] for each in places)
-            named = {name: each.tensor_split(parts)[number] for name, each in names.items()}
-            leading = next(iter((*first, *named.values())), x)
-            found.append(Batch(leading, y, (first, named) if self.inputs else None))
-        return found
+        batches = []
+        for index, (x, y) in enumerate(zip(xs, ys, strict=True)):
+            split_args = tuple(tensor.tensor_split(parts)[index] for tensor in args)
+            split_kwargs = {name: tensor.tensor_split(parts)[index] for name, tensor in kwargs.items()}
+            leading = next(iter((*split_args, *split_kwargs.values())), x)
+            batches.append(Batch(leading, y, (split_args, split_kwargs) if self.inputs else None))
+        return batches
 
     def through(self, module: nn.Module) -> Any:
-        """What `module` makes of these examples."""
+        """Call `module` on the inputs of this batch and return its output."""
         if self.inputs is None:
             return module(self.x)
-        places, names = self.inputs
-        return module(*places, **names)
+        args, kwargs = self.inputs
+        return module(*args, **kwargs)
 
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """One update of one rank: its number since the task began, its loss, and the examples that it used.
+    """The record of one training step on one rank.
 
-    On a GPU the loss is a tensor [] there, which reads like a number; to read it is to wait for the step.
+    Attributes:
+        index: Number of the step, counted from the start of the task (the training phase).
+        epoch: Epoch that the step belongs to.
+        loss: Loss of the step. On a GPU this is a scalar device tensor, and reading it waits for the step to finish.
+        examples: Number of examples that the step used.
     """
 
     index: int

@@ -1,8 +1,7 @@
 """Numba kernels and matmul backends.
 
-A pass over memory that is out of the cache costs as much as its arithmetic many times over, and a call of torch some
-10 µs where products of a millisecond have emptied the caches; so whatever happens to the same numbers happens in one
-pass.
+A pass over memory that is not in the cache costs far more than its arithmetic, and a torch call takes about 10 µs once
+a millisecond of matmuls has flushed the caches. So the kernels fuse all operations on an array into one pass.
 """
 
 from anabranch.kernels.feedforward import activate, delta, softmax_delta

@@ -20,10 +20,9 @@ SOURCES = Path(__file__).parent
 
 
 class CheckedCache(FunctionCache):
-    """The cache of one function. Errors while reading or writing it only cost a compilation.
+    """Numba's on-disk cache for one function, in which a read or write error only causes a recompilation.
 
-    Raises:
-        RuntimeError: Numba found no writable cache folder.
+    The constructor raises `RuntimeError` if Numba finds no writable cache directory.
     """
 
     def __init__(self, function: Callable[..., Any]) -> None:

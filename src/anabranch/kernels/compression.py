@@ -1,22 +1,22 @@
-"""What gradients become on a slow network, and what that leaves out: one pass each way (`anabranch.comm.compression`).
+"""Kernels that encode and decode compressed gradients for `anabranch.comm.compression`.
 
-In all of them `x` [n] is to be sent, and `error` [n] what earlier messages have left out; so v = x + error is encoded,
-and `error` becomes what this message leaves out in its turn.
+The encoders use error feedback. `x` [n] is the vector to send, and `error` [n] is the residual of earlier messages.
+They encode v = x + error, and overwrite `error` with the new residual.
 """
 
 import numpy as np
 
 from anabranch.kernels.kernel import Array, compiled, inside, load, store
 
-BLOCK = 1024  # numbers that share a scale
-REGION = 2**16  # numbers among which the largest are chosen: a place in it is two bytes
+BLOCK = 1024  # number of int8 values that share a scale
+REGION = 2**16  # top-k selects within regions of this size, so that an index fits in two bytes
 _INFINITE = np.uint32(0x7F800000)  # in float32
 _TINY = np.uint32(0x0D000000)  # 4e-31: a smaller scale might have no inverse
 
 
 @compiled
 def to_bfloat16(x: Array, error: Array, message: Array) -> None:
-    """`message` [n] becomes v in bfloat16."""
+    """Round x + error to bfloat16 in `message` [n], and store the rounding error in `error`."""
     for i in range(len(x)):
         v = x[i] + error[i]
         message[i] = store(_canonical(v), message)
@@ -25,76 +25,77 @@ def to_bfloat16(x: Array, error: Array, message: Array) -> None:
 
 @compiled
 def to_int8(x: Array, error: Array, scales: Array, message: Array) -> None:
-    """`message` [n] becomes v over the scale of its block, rounded; `scales` [n / BLOCK] are largest magnitudes / 127.
+    """Quantize x + error to int8 in `message` [n], with one scale per block, and store the residual in `error`.
 
-    What is not finite makes the whole block so.
+    Each of `scales` [n / BLOCK] is its block's largest magnitude / 127. A non-finite value makes its whole block NaN.
     """
     for block in range(len(scales)):
-        place = slice(block * BLOCK, (block + 1) * BLOCK)
-        left, new, steps, largest = error[place], x[place], message[place], np.uint32(0)
-        for i in range(len(left)):
-            left[i] += new[i]
-            largest = np.uint32(max(largest, _magnitude(left[i])))
-        scale = _number(largest) / np.float32(127) if largest > _TINY else np.float32(0)
+        window = slice(block * BLOCK, (block + 1) * BLOCK)
+        residual, new, codes, largest = error[window], x[window], message[window], np.uint32(0)
+        for i in range(len(residual)):
+            residual[i] += new[i]
+            largest = np.uint32(max(largest, _magnitude(residual[i])))
+        scale = _bits_to_float(largest) / np.float32(127) if largest > _TINY else np.float32(0)
         scales[block] = scale if largest < _INFINITE else np.float32(np.nan)
         inverse = np.float32(1) / scale if scale > 0 else np.float32(0)
-        for i in range(len(left)):
-            step = np.float32(np.rint(np.float32(left[i]) * inverse))
-            steps[i] = np.int8(step)
-            left[i] -= step * scale
+        for i in range(len(residual)):
+            code = np.float32(np.rint(np.float32(residual[i]) * inverse))
+            codes[i] = np.int8(code)
+            residual[i] -= code * scale
 
 
 @compiled
 def from_int8(scales: Array, message: Array, out: Array) -> None:
-    """`out` [n] becomes what `to_int8` has encoded."""
+    """Dequantize the int8 `message` with its per-block `scales` into `out` [n]."""
     for block in range(len(scales)):
-        place = slice(block * BLOCK, (block + 1) * BLOCK)
-        steps, numbers = message[place], out[place]
-        for i in range(len(numbers)):
-            numbers[i] = scales[block] * np.float32(steps[i])
+        window = slice(block * BLOCK, (block + 1) * BLOCK)
+        codes, decoded = message[window], out[window]
+        for i in range(len(decoded)):
+            decoded[i] = scales[block] * np.float32(codes[i])
 
 
 @compiled
-def to_largest(x: Array, error: Array, places: Array, values: Array) -> None:
-    """`values` [k] become those of v that are largest in magnitude, in bfloat16, and `places` [k] where they stand.
+def to_largest(x: Array, error: Array, indices: Array, values: Array) -> None:
+    """Encode the k elements of x + error with the largest magnitudes, and store the residual in `error`.
 
-    Of equal ones the first are taken. `x` has at most REGION numbers.
+    Their positions go to `indices` [k], and their bfloat16 values to `values` [k]. Ties go to the lowest index. `x` has
+    at most REGION elements.
     """
-    sizes = np.empty(len(x), np.uint32)
+    magnitudes = np.empty(len(x), np.uint32)
     largest = np.uint32(0)
     for i in range(len(x)):
         error[i] += x[i]
-        sizes[i] = _magnitude(error[i])
-        largest = np.uint32(max(largest, sizes[i]))
-    # At least k sizes are `low` or more, and fewer than k are `high` or more. To count in the cache is faster than to
-    # sort, or to fill a histogram.
+        magnitudes[i] = _magnitude(error[i])
+        largest = np.uint32(max(largest, magnitudes[i]))
+    # Bisect for the threshold: at least k magnitudes are >= `low`, and fewer than k are >= `high`. Counting in the
+    # cache is faster than sorting or filling a histogram.
     low, high, count = np.uint32(0), largest + np.uint32(1), np.int32(-1)
-    while high - low > 1 and count != len(places):
+    while high - low > 1 and count != len(indices):
         middle = low + (high - low) // np.uint32(2)
-        count = _count(sizes, middle)
-        if count < len(places):
+        count = _count_at_least(magnitudes, middle)
+        if count < len(indices):
             high = middle
         else:
             low = middle
-    equal, at = len(places) - _count(sizes, low + np.uint32(1)), 0
+    ties, at = len(indices) - _count_at_least(magnitudes, low + np.uint32(1)), 0
     for i in range(len(x)):
-        if sizes[i] < low:
+        if magnitudes[i] < low:
             continue
-        if sizes[i] == low:
-            if equal == 0:
+        if magnitudes[i] == low:
+            if ties == 0:
                 continue
-            equal -= 1
-        places[at], values[at] = i, store(_canonical(error[i]), values)
+            ties -= 1
+        indices[at], values[at] = i, store(_canonical(error[i]), values)
         error[i] -= load(values[at])
         at += 1
 
 
 @compiled
-def from_largest(places: Array, values: Array, out: Array) -> None:
-    """`out` [n] becomes what `to_largest` has encoded, and 0 elsewhere."""
+def from_largest(indices: Array, values: Array, out: Array) -> None:
+    """Decode a top-k message: write `values` at `indices` of `out` [n], and 0 elsewhere."""
     out[:] = 0
-    for i in range(len(places)):
-        out[places[i]] = load(values[i])
+    for i in range(len(indices)):
+        out[indices[i]] = load(values[i])
 
 
 @inside
@@ -105,40 +106,43 @@ def _canonical(x: float) -> np.float32:
 
 @inside
 def _magnitude(x: float) -> np.uint32:
-    """The bits of |x| in float32, which have its order; those of what is no number are above all."""
+    """Return the float32 bits of |x| as an integer, which sorts like |x|, with NaN above all numbers."""
     return np.float32(x).view(np.uint32) & np.uint32(0x7FFFFFFF)
 
 
 @inside
-def _count(sizes: Array, least: np.uint32) -> np.int32:
-    """How many are `least` or more."""
-    count, least = np.int32(0), np.uint32(least)
-    for i in range(len(sizes)):
-        count = np.int32(count + np.int32(sizes[i] >= least))
+def _count_at_least(magnitudes: Array, threshold: np.uint32) -> np.int32:
+    """Count the elements of `magnitudes` that are at least `threshold`."""
+    count, threshold = np.int32(0), np.uint32(threshold)
+    for i in range(len(magnitudes)):
+        count = np.int32(count + np.int32(magnitudes[i] >= threshold))
     return count
 
 
 @inside
-def _number(magnitude: np.uint32) -> np.float32:
-    """The float32 whose bits these are."""
+def _bits_to_float(magnitude: np.uint32) -> np.float32:
+    """Reinterpret the bits of a uint32 as a float32."""
     return np.uint32(magnitude).view(np.float32)
 
 
-GROUP = 256  # numbers of few bits that share a scale
+GROUP = 256  # number of 1-bit or 4-bit values that share a scale
 _LEVELS = np.array([0, 1 / 64, 1 / 32, 1 / 16, 1 / 8, 1 / 4, 1 / 2, 1], np.float32)
 _MIDDLES = (_LEVELS[1:] + _LEVELS[:-1]) / 2
-_VALUES = np.stack([_LEVELS, -_LEVELS], 1).ravel()  # by code: the level, then a bit for the sign
-_TOP = 14  # the code of 1, which a sign alone stands for
+_VALUES = np.stack([_LEVELS, -_LEVELS], 1).ravel()  # indexed by code: 2 · level + sign bit
+_TOP = 14  # the code of the value 1, which 1-bit codes combine with their sign bit
 
 
 @compiled
 def to_few_bits(x: Array, bits: int, scales: Array, codes: Array) -> None:
-    """Write `x` [n] to `scales` and to `codes`, which are 0, in 4 `bits` or in 1; it keeps what these leave out."""
+    """Quantize `x` [n] to 1 or 4 `bits` per value, with one scale per group, and leave the residual in `x`.
+
+    The results go to `scales` and to the bit-packed `codes`, which must be zero on entry.
+    """
     for group in range(len(scales)):
         part, total, largest = x[group * GROUP : (group + 1) * GROUP], np.float32(0), np.float32(0)
         for i in range(len(part)):
             total, largest = total + abs(part[i]), max(largest, abs(part[i]))
-        scales[group] = total / len(part) if bits == 1 or not total < np.inf else largest  # NaN must arrive
+        scales[group] = total / len(part) if bits == 1 or not total < np.inf else largest  # NaN must propagate
         scale = scales[group]
         for i in range(len(part)):
             code, at = int(part[i] < 0), (group * GROUP + i) * bits
@@ -151,7 +155,7 @@ def to_few_bits(x: Array, bits: int, scales: Array, codes: Array) -> None:
 
 @compiled
 def from_few_bits(out: Array, bits: int, scales: Array, codes: Array) -> None:
-    """`out` [n] becomes what `to_few_bits` has written."""
+    """Dequantize the 1-bit or 4-bit `codes` with their per-group `scales` into `out` [n]."""
     for i in range(len(out)):
         code = codes[i * bits >> 3] >> (i * bits & 7) & ((1 << bits) - 1)
         out[i] = scales[i // GROUP] * _VALUES[code | _TOP * (bits == 1)]

@@ -1,8 +1,7 @@
-"""What the units of a feed-forward network do between the matrix products, forward and backward, in one pass each.
+"""Fused forward and backward kernels for the activations, dropout and loss of feed-forward networks.
 
-Inverted dropout (Srivastava et al. 2014, section 10): a hidden unit's activity is o = σ/keep, or 0 where it is left
-out. keep · o is σ again for the others, and where o is 0 nothing flows back in either case; so nothing else need be
-remembered for the way back.
+Dropout is inverted (Srivastava et al. 2014, section 10): a hidden unit outputs o = σ / keep, or 0 if it is dropped. For
+the remaining units keep · o recovers σ, and no gradient flows where o is 0. So the backward pass needs only o.
 """
 
 import math
@@ -17,9 +16,9 @@ _ZERO, _MIDDLE, _ONE = np.float32(0), np.float32(0.5), np.float32(1)  # a Python
 
 @compiled
 def activate(x: Array, bias: Array, noise: Array, keep: float) -> None:
-    """X [rows, units] = σ(x + bias) / keep for the units that are kept, else 0; each is kept with probability `keep`.
+    """Set x [rows, units] = sigmoid(x + bias) in place, with inverted dropout at the keep probability `keep`.
 
-    `noise` [4] is the state of a stream (`Noise.state`); it is not used where all are kept.
+    `noise` [4] is the state of an RNG stream (`Noise.state`). It is not used if `keep` is 1.
     """
     row = np.empty(quarter(x.shape[1]), np.uint64)
     words = row.view(np.uint16)
@@ -28,8 +27,8 @@ def activate(x: Array, bias: Array, noise: Array, keep: float) -> None:
         if keep < 1:
             sfc64(noise, row)
             for j in range(x.shape[1]):
-                kept = np.float32(words[j]) + _MIDDLE < threshold
-                x[i, j] = store(sigmoid(load(x[i, j]) + bias[j]) * (scale if kept else scale - scale), x)
+                is_active = np.float32(words[j]) + _MIDDLE < threshold
+                x[i, j] = store(sigmoid(load(x[i, j]) + bias[j]) * (scale if is_active else scale - scale), x)
         else:
             for j in range(x.shape[1]):
                 x[i, j] = store(sigmoid(load(x[i, j]) + bias[j]), x)
@@ -37,20 +36,23 @@ def activate(x: Array, bias: Array, noise: Array, keep: float) -> None:
 
 @compiled
 def delta(g: Array, o: Array, keep: float, total: Array) -> None:
-    """From the gradient by activities to that by inputs: g = g · o · (1 - keep · o); `total` [units] += its row sum."""
+    """Backpropagate the gradient `g` in place through sigmoid and dropout, given their outputs `o`.
+
+    `g` becomes g · o · (1 - keep · o), and its column sums are added to `total` [units].
+    """
     for i in range(g.shape[0]):
         for j in range(g.shape[1]):
-            activity = load(o[i, j])
-            g[i, j] = store(load(g[i, j]) * activity * (_ONE - keep * activity), g)
+            activation = load(o[i, j])
+            g[i, j] = store(load(g[i, j]) * activation * (_ONE - keep * activation), g)
             total[j] += load(g[i, j])
 
 
 @compiled
 def rectify(x: Array, bias: Array, noise: Array, keep: float) -> None:
-    """As `activate`, with max(0, ·) for σ."""
+    """Set x [rows, units] = relu(x + bias) in place, with inverted dropout at the keep probability `keep`."""
     row = np.empty(quarter(x.shape[1]), np.uint64)
     words = row.view(np.uint16)
-    threshold, scale = np.float32(65536 * keep), _ONE / keep  # where all are kept, above any word
+    threshold, scale = np.float32(65536 * keep), _ONE / keep  # without dropout, the threshold exceeds every word
     for i in range(x.shape[0]):
         if keep < 1:
             sfc64(noise, row)
@@ -62,7 +64,10 @@ def rectify(x: Array, bias: Array, noise: Array, keep: float) -> None:
 
 @compiled
 def rectified_delta(g: Array, o: Array, keep: float, total: Array) -> None:
-    """As `delta`: g = g / keep where o is positive, else 0."""
+    """Backpropagate the gradient `g` in place through ReLU and dropout, given their outputs `o`.
+
+    `g` becomes g / keep where `o` is positive and 0 elsewhere, and its column sums are added to `total` [units].
+    """
     scale = _ONE / keep
     for i in range(g.shape[0]):
         for j in range(g.shape[1]):
@@ -72,7 +77,7 @@ def rectified_delta(g: Array, o: Array, keep: float, total: Array) -> None:
 
 @compiled
 def squash(x: Array, bias: Array, _noise: Array, _keep: float) -> None:
-    """As `activate`, with tanh for σ, and without dropout."""
+    """Set x [rows, units] = tanh(x + bias) in place. Dropout is not supported."""
     for i in range(x.shape[0]):
         for j in range(x.shape[1]):
             x[i, j] = store(tanh(load(x[i, j]) + bias[j]), x)
@@ -80,7 +85,7 @@ def squash(x: Array, bias: Array, _noise: Array, _keep: float) -> None:
 
 @compiled
 def squashed_delta(g: Array, o: Array, _keep: float, total: Array) -> None:
-    """As `delta`: g = g · (1 - o²)."""
+    """Backpropagate `g` in place through tanh with outputs `o`, and add the result's column sums to `total`."""
     for i in range(g.shape[0]):
         for j in range(g.shape[1]):
             g[i, j] = store(load(g[i, j]) * (_ONE - load(o[i, j]) * load(o[i, j])), g)
@@ -89,10 +94,10 @@ def squashed_delta(g: Array, o: Array, _keep: float, total: Array) -> None:
 
 @compiled
 def softmax_delta(x: Array, bias: Array, labels: Array, total: Array) -> float:
-    """X [rows, classes] = (softmax(x + bias) - target) / rows, added up in `total`; the mean cross-entropy, in nats.
+    """Overwrite `x` [rows, classes] with the gradient of the mean softmax cross-entropy, and return that loss in nats.
 
-    Raises:
-        IndexError: a label is no class.
+    The gradient is (softmax(x + bias) - one_hot(labels)) / rows, and its column sums are added to `total`. A label that
+    is out of range raises `IndexError`.
     """
     rows = x.shape[0]
     logits = np.empty(x.shape[1], np.float64)
@@ -101,14 +106,14 @@ def softmax_delta(x: Array, bias: Array, labels: Array, total: Array) -> float:
         for j in range(x.shape[1]):
             logits[j] = load(x[i, j]) + bias[j]
         largest = logits.max()
-        normaliser = 0.0
+        normalizer = 0.0
         for j in range(x.shape[1]):
-            normaliser += math.exp(logits[j] - largest)
+            normalizer += math.exp(logits[j] - largest)
         if not 0 <= labels[i] < len(logits):
-            raise IndexError("label out of range")
-        loss += math.log(normaliser) + largest - logits[labels[i]]
+            raise IndexError("A class label is out of range. Labels must be from 0 to the number of classes - 1.")
+        loss += math.log(normalizer) + largest - logits[labels[i]]
         for j in range(x.shape[1]):
-            p = math.exp(logits[j] - largest) / normaliser
+            p = math.exp(logits[j] - largest) / normalizer
             x[i, j] = store((p - (j == labels[i])) / rows, x)
             total[j] += load(x[i, j])
     return float(loss / rows)

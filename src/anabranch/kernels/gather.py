@@ -1,4 +1,4 @@
-"""Rows of bytes as numbers: gathered, converted and scaled in one pass."""
+"""A kernel that gathers rows of bytes, converts them to floats and scales them in one pass."""
 
 import numpy as np
 
@@ -7,17 +7,14 @@ from anabranch.kernels.kernel import Array, compiled, store
 
 @compiled
 def gather_scaled(features: Array, index: Array, scale: Array, shift: Array, out: Array) -> None:
-    """`out` [rows, features] = `features` [index] * scale + shift; `scale`, `shift` [features] float32, or float64 for
-    float64 results.
+    """Write features[index] * scale + shift to `out` [rows, features], converting bytes to floats on the fly.
 
-    A quarter of the memory of float32 is read, which counts where rows lie far apart.
-
-    Raises:
-        IndexError: an index is negative or too large.
+    `scale` and `shift` [features] are float32, or float64 for a float64 result. Reading bytes moves a quarter of the
+    memory of float32, which matters for scattered rows. A negative or too large index raises `IndexError`.
     """
     for i in range(len(index)):
         if not 0 <= index[i] < len(features):
-            raise IndexError("index out of range")
+            raise IndexError("A row index is negative or exceeds the last row of the features.")
         row = features[index[i]]
         for j in range(len(row)):
             out[i, j] = store(np.float32(row[j]) * scale[j] + shift[j], out)

@@ -1,7 +1,6 @@
 """Kernels for images: convolution windows, pooling and warping.
 
-Pictures between layers are [n, height, width, channels]: the channels of a pixel lie side by side, so that the loops
-over them become vector instructions.
+Images between layers are channels-last, [n, height, width, channels], so that the loops over channels vectorize.
 """
 
 import numpy as np
@@ -9,14 +8,14 @@ import numpy as np
 from anabranch.kernels.kernel import Array, compiled, inside, load, store
 
 _ZERO = np.float32(0)
-OFF = 255  # in place of a pixel's number, where the unit is off: a window has fewer pixels
+OFF = 255  # stored instead of the argmax pixel if the ReLU is inactive; every window has fewer pixels than this
 
 
 @compiled
 def windows(rows: Array, channels: int, height: int, width: int, size: int, padding: int, out: Array) -> None:
-    """`out` [channels · size², n, places down, places across]: a row for each value of a window.
+    """Unfold the convolution windows of a batch of images into `out` [channels · size², n, out_height, out_width].
 
-    `rows` [n, channels · height · width] are the pictures; beyond their edges are zeros.
+    `rows` [n, channels · height · width] holds the flattened images, which are padded with zeros.
     """
     for channel in range(channels):
         for down in range(size):
@@ -39,9 +38,9 @@ def windows(rows: Array, channels: int, height: int, width: int, size: int, padd
 
 @compiled
 def pool(x: Array, bias: Array, size: int, stride: int, out: Array, chosen: Array) -> None:
-    """`out` = max(0, bias + the largest of each window of `x`); `chosen` says which pixel of the window that was."""
+    """Max-pool `x`, add `bias` and apply ReLU, writing the result to `out` and each window's argmax to `chosen`."""
     if size == stride == 2 and x.shape[1] % 2 == x.shape[2] % 2 == 0:
-        _pool_squares(x, bias, out, chosen)
+        _pool_2x2(x, bias, out, chosen)
         return
     best, pixel = np.empty(len(bias), bias.dtype), np.empty(len(bias), np.uint8)
     for i in range(x.shape[0]):
@@ -65,14 +64,14 @@ def pool(x: Array, bias: Array, size: int, stride: int, out: Array, chosen: Arra
 
 
 @inside
-def _pool_squares(x: Array, bias: Array, out: Array, chosen: Array) -> None:
-    """The same for whole windows of 2 by 2 pixels, in half the time."""
+def _pool_2x2(x: Array, bias: Array, out: Array, chosen: Array) -> None:
+    """Apply max pooling, bias and ReLU for complete 2 × 2 windows, twice as fast as the general loop."""
     for i in range(x.shape[0]):
         for y in range(out.shape[1]):
             for z in range(out.shape[2]):
                 first, second = x[i, 2 * y, 2 * z], x[i, 2 * y, 2 * z + 1]
                 third, fourth = x[i, 2 * y + 1, 2 * z], x[i, 2 * y + 1, 2 * z + 1]
-                above, pixels = out[i, y, z], chosen[i, y, z]
+                pooled, pixels = out[i, y, z], chosen[i, y, z]
                 for j in range(len(bias)):
                     best, pixel, value = load(first[j]), 0, load(second[j])
                     pixel, best = 1 if value > best else pixel, value if value > best else best
@@ -82,12 +81,15 @@ def _pool_squares(x: Array, bias: Array, out: Array, chosen: Array) -> None:
                     pixel, best = 3 if value > best else pixel, value if value > best else best
                     value = best + bias[j]
                     pixels[j] = pixel if value > 0 else OFF
-                    above[j] = store(_ZERO if value < 0 else value, out)
+                    pooled[j] = store(_ZERO if value < 0 else value, out)
 
 
 @compiled
 def unpool(g: Array, chosen: Array, size: int, stride: int, x: Array, bias: Array) -> None:
-    """The gradient by what was pooled, `x`, and by the biases, from that by the results, `g`."""
+    """Backpropagate the output gradient `g` through ReLU and max pooling, given the argmax pixels `chosen`.
+
+    The input gradient is written to `x`, and the bias gradient is added to `bias`.
+    """
     total = np.zeros_like(bias)
     if stride != size:
         x[:] = 0
@@ -95,49 +97,49 @@ def unpool(g: Array, chosen: Array, size: int, stride: int, x: Array, bias: Arra
         total[:] = 0
         for y in range(g.shape[1]):
             for z in range(g.shape[2]):
-                come, pixels, top, left = g[i, y, z], chosen[i, y, z], y * stride, z * stride
+                grad_out, pixels, top, left = g[i, y, z], chosen[i, y, z], y * stride, z * stride
                 for down in range(min(size, x.shape[1] - top)):
                     for across in range(min(size, x.shape[2] - left)):
-                        number, below = np.uint8(down * size + across), x[i, top + down, left + across]
-                        if stride == size:  # each pixel has one window; bfloat16 as whole numbers is multiplied, too
+                        number, grad_in = np.uint8(down * size + across), x[i, top + down, left + across]
+                        if stride == size:  # windows do not overlap; multiplying by 0 or 1 also works on bfloat16 bits
                             for j in range(len(bias)):
-                                below[j] = come[j] * (pixels[j] == number)
+                                grad_in[j] = grad_out[j] * (pixels[j] == number)
                         else:
                             for j in range(len(bias)):
-                                below[j] = store(load(below[j]) + (load(come[j]) if pixels[j] == number else _ZERO), x)
+                                grad_in[j] = store(
+                                    load(grad_in[j]) + (load(grad_out[j]) if pixels[j] == number else _ZERO), x
+                                )
                 for j in range(len(bias)):
-                    total[j] += load(come[j]) * np.float32(pixels[j] != OFF)
+                    total[j] += load(grad_out[j]) * np.float32(pixels[j] != OFF)
         for j in range(len(bias)):
             bias[j] += total[j]
 
 
-# Pictures moved and bent: each pixel is looked up where it comes from, between the pixels that are there.
-
-
 @compiled
-def warp(pictures: Array, sources: Array, bends: Array, out: Array) -> None:
-    """`out` [n, channels, height, width] = `pictures`, of the same shape, by bilinear interpolation.
+def warp(images: Array, affine: Array, displacements: Array, out: Array) -> None:
+    """Resample `images` [n, channels, height, width] into `out` along affine maps plus optional displacement fields.
 
-    The pixel (x, y) of picture i comes from `sources` [n, 2, 3] float32, the matrix times (x, y, 1), plus `bends`
-    [n, 2, height, width] float32 there, or [0, …] for none. Beyond the edge are copies of the nearest pixel in it.
+    Output pixel (x, y) of image i is interpolated bilinearly at affine[i] · (x, y, 1) + displacements[i, :, y, x].
+    `affine` is [n, 2, 3], and `displacements` is [n, 2, height, width] or empty; both are float32. Positions outside
+    the image take the nearest edge pixel.
     """
-    count, channels, height, width = pictures.shape
+    count, channels, height, width = images.shape
     right, bottom = np.float32(width - 1), np.float32(height - 1)
     for i in range(count):
-        m = sources[i]
+        m = affine[i]
         for y in range(height):
             for x in range(width):
                 u = m[0, 0] * np.float32(x) + m[0, 1] * np.float32(y) + m[0, 2]
                 v = m[1, 0] * np.float32(x) + m[1, 1] * np.float32(y) + m[1, 2]
-                if len(bends):
-                    u += bends[i, 0, y, x]
-                    v += bends[i, 1, y, x]
+                if len(displacements):
+                    u += displacements[i, 0, y, x]
+                    v += displacements[i, 1, y, x]
                 u, v = min(max(u, np.float32(0)), right), min(max(v, np.float32(0)), bottom)
                 left, top = int(u), int(v)
                 beside, below = min(left + 1, width - 1), min(top + 1, height - 1)
                 across, down = u - np.float32(left), v - np.float32(top)
                 for channel in range(channels):
-                    p = pictures[i, channel]
+                    p = images[i, channel]
                     upper = p[top, left] + across * (p[top, beside] - p[top, left])
                     lower = p[below, left] + across * (p[below, beside] - p[below, left])
                     out[i, channel, y, x] = store(upper + down * (lower - upper), out)
@@ -145,10 +147,10 @@ def warp(pictures: Array, sources: Array, bends: Array, out: Array) -> None:
 
 @compiled
 def smooth_noise(seeds: Array, down: Array, across: Array, out: Array) -> None:
-    """`out` [n, 2, height, width] float32 = `down` · noise · `across`: two fields for each of `seeds` [n] uint64.
+    """Write two smoothed random fields for each of `seeds` [n] uint64 to `out` [n, 2, height, width] float32.
 
-    The noise is uniform in [-1, 1), and depends on its seed alone. `down` [height, height] and `across` [width, width]
-    float32 smooth it, one direction after the other.
+    Each field is `down` · noise · `across`, with the float32 smoothing matrices `down` [height, height] and `across`
+    [width, width]. The noise is uniform in [-1, 1) and depends only on its seed.
     """
     height, width = len(down), len(across)
     noise, half = np.empty((2, width), np.float32), np.empty((2, height, width), np.float32)
@@ -157,7 +159,7 @@ def smooth_noise(seeds: Array, down: Array, across: Array, out: Array) -> None:
         half[:] = 0
         state = seeds[i]
         for y in range(height):
-            state = _fill(state, noise)
+            state = _fill_uniform(state, noise)
             for field in range(2):
                 for x in range(width):
                     for j in range(width):
@@ -170,18 +172,18 @@ def smooth_noise(seeds: Array, down: Array, across: Array, out: Array) -> None:
 
 
 @inside
-def _fill(state: np.uint64, noise: Array) -> np.uint64:
-    """Fill `noise` [2, n] by SplitMix64 from `state`, and return the next state: 64 bits make two numbers."""
+def _fill_uniform(state: np.uint64, noise: Array) -> np.uint64:
+    """Fill `noise` [2, n] from the SplitMix64 `state`, two values per 64-bit word, and return the next state."""
     for x in range(noise.shape[1]):
         state += np.uint64(0x9E3779B97F4A7C15)
         z = (state ^ (state >> np.uint64(30))) * np.uint64(0xBF58476D1CE4E5B9)
         z = (z ^ (z >> np.uint64(27))) * np.uint64(0x94D049BB133111EB)
         z ^= z >> np.uint64(31)
-        noise[0, x], noise[1, x] = _signed(z >> np.uint64(40)), _signed(z & np.uint64(0xFFFFFF))
+        noise[0, x], noise[1, x] = _to_signed_unit(z >> np.uint64(40)), _to_signed_unit(z & np.uint64(0xFFFFFF))
     return state
 
 
 @inside
-def _signed(bits: np.uint64) -> np.float32:
-    """24 bits, which a float32 holds, as a number in [-1, 1)."""
+def _to_signed_unit(bits: np.uint64) -> np.float32:
+    """Map 24 random bits to a float32 in [-1, 1), without rounding."""
     return np.float32(np.int32(bits)) * np.float32(2**-23) - np.float32(1)

@@ -1,6 +1,6 @@
 """Lazily compiled kernels, and the scalar arithmetic that they share.
 
-Numba takes a fifth of a second to import; so it waits, in `machine.py`, for the first call of a kernel.
+Numba takes 0.2 s to import, so `machine.py`, which needs it, is imported only on the first call of a kernel.
 """
 
 from collections.abc import Callable
@@ -13,83 +13,83 @@ from torch import Tensor
 
 Array = np.ndarray[Any, Any]
 
-Given = ParamSpec("Given")
-Found = TypeVar("Found")
+P = ParamSpec("Given")
+R = TypeVar("Found")
 Function = TypeVar("Function", bound=Callable[..., Any])
 
-INSIDE: list[Callable[..., Any]] = []
+HELPERS: list[Callable[..., Any]] = []
 """Functions that kernels may call; each is compiled into its callers."""
 
 
 class Memory:
-    """The memory of a tensor on the CPU.
+    """A CPU tensor paired with a NumPy view of the same memory.
 
     Attributes:
-        tensor: for matrix products.
-        array: for kernels; that of bfloat16 is uint16, for NumPy has no such type.
+        tensor: The tensor, for matmuls.
+        array: The NumPy view, for kernels. bfloat16 is viewed as uint16, because NumPy has no such dtype.
     """
 
     __slots__ = ("array", "tensor")
 
     def __init__(self, tensor: Tensor) -> None:
         self.tensor = tensor
-        seen = tensor.detach()
-        self.array: Array = (seen.view(torch.uint16) if seen.dtype == torch.bfloat16 else seen).numpy()
+        detached = tensor.detach()
+        self.array: Array = (detached.view(torch.uint16) if detached.dtype == torch.bfloat16 else detached).numpy()
 
 
-class Kernel(Generic[Given, Found]):
-    """A function that runs as machine code from its first call on."""
+class Kernel(Generic[P, R]):
+    """A function that Numba compiles on its first call."""
 
-    def __init__(self, function: Callable[Given, Found]) -> None:
+    def __init__(self, function: Callable[P, R]) -> None:
         self._function = function
         update_wrapper(self, function)
 
-    def __call__(self, *args: Given.args, **kwargs: Given.kwargs) -> Found:
-        """Run it."""
-        found: Found = self.machine(*args, **kwargs)
-        return found
+    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Run the kernel, compiling it first for new argument types."""
+        result: R = self.machine(*args, **kwargs)
+        return result
 
     @cached_property
     def machine(self) -> Any:
-        """Numba's form of it, which knows for which types it is compiled, and where that is kept."""
+        """The kernel's Numba dispatcher, which holds its compiled signatures and its cache location."""
         from anabranch.kernels.machine import machine
 
-        return machine(self._function, INSIDE)
+        return machine(self._function, HELPERS)
 
 
-def compiled(function: Callable[Given, Found]) -> Kernel[Given, Found]:
-    """`function` as machine code, made at its first call for each combination of types and kept on the disk.
+def compiled(function: Callable[P, R]) -> Kernel[P, R]:
+    """Decorate `function` as a Numba kernel, which is compiled once per combination of types and cached on disk.
 
-    It holds no lock while it runs. Division by zero gives infinity, as in NumPy, for a check would keep the compiler
-    from vector instructions.
+    The kernel releases the GIL. Division by zero gives infinity, as in NumPy, because a check would prevent
+    vectorization.
     """
     return Kernel(function)
 
 
 def inside(function: Function) -> Function:
-    """`function`, which kernels may call, too."""
-    INSIDE.append(function)
+    """Register `function` as a helper that Numba kernels may call, and return it unchanged."""
+    HELPERS.append(function)
     return function
 
 
-# The arithmetic of one number in float32, float64 or bfloat16, for use inside kernels; `machine.py` compiles it.
+# Scalar functions for float32, float64 and bfloat16 inside kernels. `machine.py` has their implementations.
 
 
 def load(x: Any) -> Any:
-    """The value of `x`, an element of an array: float32 where that is bfloat16."""
-    raise NotImplementedError("for use inside kernels only")
+    """Return the value of the array element `x` inside a kernel, converting bfloat16 bits to float32."""
+    raise NotImplementedError("load() can only be called inside a compiled Numba kernel.")
 
 
 def store(x: Any, array: Any) -> Any:
-    """`x` as an element of `array`: rounded to the nearest, ties to even, where that is of bfloat16."""
-    raise NotImplementedError("for use inside kernels only")
+    """Convert `x` for storing in `array` inside a kernel. For bfloat16, round to nearest with ties to even."""
+    raise NotImplementedError("store() can only be called inside a compiled Numba kernel.")
 
 
 def sigmoid(x: Any) -> Any:
-    """1 / (1 + exp(-x)), within 2e-7 in float32, where it may leave [0, 1] by as much."""
-    raise NotImplementedError("for use inside kernels only")
+    """Return 1 / (1 + exp(-x)) inside a kernel. A float32 result may be off by 2e-7, and so fall outside [0, 1]."""
+    raise NotImplementedError("sigmoid() can only be called inside a compiled Numba kernel.")
 
 
 def tanh(x: Any) -> Any:
-    """Likewise, within 4e-7."""
-    raise NotImplementedError("for use inside kernels only")
+    """Return the hyperbolic tangent of `x` inside a kernel. The float32 result is accurate to 4e-7."""
+    raise NotImplementedError("tanh() can only be called inside a compiled Numba kernel.")

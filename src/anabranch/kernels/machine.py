@@ -1,4 +1,4 @@
-"""Numba's side of the kernels: functions as machine code, and how the arithmetic of single numbers is compiled."""
+"""Compilation of kernels with Numba, and the Numba implementations of the scalar functions in `kernel.py`."""
 
 from collections.abc import Callable, Iterable
 from contextlib import suppress
@@ -15,24 +15,24 @@ from numba.extending import intrinsic, overload, register_jitable
 from anabranch.kernels.cache import CheckedCache
 from anabranch.kernels.kernel import load, sigmoid, store, tanh
 
-# Sums may be taken in any order and products fused, as in any BLAS. NaN and infinity must survive: they are how a
-# diverged run is noticed.
+# Sums may be reordered and multiply-adds fused, as in any BLAS. NaN and infinity must propagate, because that is how
+# divergence is detected.
 _FASTMATH = {"reassoc", "contract", "arcp", "nsz"}
 
 
-_KNOWN: set[Callable[..., Any]] = set()
+_REGISTERED_HELPERS: set[Callable[..., Any]] = set()
 
 
-def machine(function: Callable[..., Any], inside: Iterable[Callable[..., Any]]) -> Any:
-    """`function` as a kernel, compiled when it is called; those `inside` may be called by it."""
-    for called in set(inside) - _KNOWN:
-        register_jitable(called)
-        _KNOWN.add(called)
+def machine(function: Callable[..., Any], helpers: Iterable[Callable[..., Any]]) -> Any:
+    """Return a Numba dispatcher that compiles `function` on its first call. `function` may call the `helpers`."""
+    for helper in set(helpers) - _REGISTERED_HELPERS:
+        register_jitable(helper)
+        _REGISTERED_HELPERS.add(helper)
     return _with_cache(numba.njit(nogil=True, error_model="numpy", fastmath=_FASTMATH)(function), function)
 
 
 def callback(function: Callable[..., Any], signature: Any) -> Any:
-    """`function` for C to call, compiled now, with its arithmetic exactly as written."""
+    """Compile `function` now as a C callback, without fast-math, and return its ctypes function pointer."""
     compiled = CFunc(function, normalize_signature(signature), locals={}, options={"error_model": "numpy"})
     _with_cache(compiled, function).compile()
     return compiled.ctypes
@@ -70,10 +70,10 @@ def _fence() -> None:
 
 
 memory_fence = machine(_fence, ())
-"""Order this thread's earlier reads and writes before its later ones, as other processors see them."""
+"""A memory barrier: other processors see this thread's earlier reads and writes before its later ones."""
 
 
-# Numba wants these with the bare signatures of the functions that they return.
+# Numba requires each overload to have the same unannotated signature as the function that it returns.
 @overload(load, inline="always")
 def _load(x):
     if x == types.uint16:
@@ -104,14 +104,14 @@ def _tanh(x):
 
 @register_jitable(inline="always")  # type: ignore[untyped-decorator,unused-ignore]
 def _to_bfloat16(x: np.float32) -> np.uint16:
-    # The NaN that arithmetic makes (0x7FC00000) stays one.
+    # Round to nearest even. The default NaN (0x7FC00000) stays a NaN.
     bits = np.float32(x).view(np.uint32)
     return np.uint16((bits + np.uint32(0x7FFF) + ((bits >> np.uint32(16)) & np.uint32(1))) >> np.uint32(16))
 
 
 _LIMIT = np.float32(9.0)  # tanh is 1 beyond it, to the last bit of a float32
-# Rational approximation of tanh on [-9, 9], odd over even, as in Eigen and XLA: free of branches and of exp, so that
-# the compiler makes vector instructions of it.
+# Rational approximation of tanh on [-9, 9], as in Eigen and XLA: an odd polynomial over an even one. It needs no
+# branches and no exp, so the compiler can vectorize it.
 _A1, _A3, _A5, _A7, _A9, _A11, _A13 = (
     np.float32(a)
     for a in (

@@ -1,13 +1,12 @@
-"""Cheap noise: 64 random bits serve four binary units.
+"""Fast RNGs for sampling binary units, in which one 64-bit word serves four units.
 
-SFC64, the small fast chaotic generator of Chris Doty-Humphrey's PractRand (64-bit words, period at least 2^64), with
-NumPy's seeding: the words are those of `numpy.random.SFC64(seed)`. Sixteen bits decide a unit's state, so that its
-probability is rounded to a multiple of 2^-16.
+Sixteen bits decide a unit's state, so its probability is rounded to a multiple of 2^-16.
 
-Noise that belongs to an example by its number: the same whoever draws it, in whatever order, on whichever rank.
+`Noise` is a sequential stream from SFC64, the generator of Chris Doty-Humphrey's PractRand (64-bit words, period at
+least 2^64). It uses NumPy's seeding, so its words equal those of `numpy.random.SFC64(seed)`.
 
-SplitMix64 (Steele, Lea & Flood 2014, in the form of Vigna's public-domain code): its output number n is a mixture of
-seed + n · γ and of nothing before it.
+`sample_per_example` keys the noise by example index, so it is the same on any rank and in any order. It uses SplitMix64
+(Steele, Lea & Flood 2014, as in Vigna's public-domain code), whose n-th output is a hash of seed + n · γ alone.
 """
 
 from typing import Any
@@ -19,51 +18,58 @@ from torch import Tensor
 from anabranch.kernels.kernel import Array, compiled, inside
 
 Place = tuple[int, int]
-"""How many units of a layer come before those that are here, a multiple of 4, and how many after them."""
+"""The numbers of a layer's units before and after this rank's shard. The first is a multiple of 4."""
 ALL: Place = (0, 0)
 
 _GAMMA, _FIRST, _SECOND = (np.uint64(n) for n in (0x9E3779B97F4A7C15, 0xBF58476D1CE4E5B9, 0x94D049BB133111EB))
 
 
 class Noise:
-    """An explicit stream of random words.
+    """An SFC64 random number stream that Numba kernels can draw from.
 
     Args:
-        seed: of the stream; not negative.
+        seed: Nonnegative seed of the stream.
 
     Attributes:
-        state: [4] uint64; kernels that draw from the stream move it on.
+        state: RNG state, [4] uint64. Kernels advance it in place.
     """
 
     def __init__(self, seed: int) -> None:
         self.state: Array = np.zeros(4, np.uint64)
         self.seed(seed)
 
-    def of_units(self, place: Place) -> Array:
-        """The stream for kernels that compute some units of a layer: [6], of which the first ones are `state`."""
-        if place == ALL:
+    def of_units(self, offsets: Place) -> Array:
+        """Return the RNG state for kernels that compute only this rank's shard of a layer's units.
+
+        For a shard, the array is [6]: `state`, which becomes a view of it, and the numbers of 64-bit words to skip
+        before and after each row. For a full layer it is `state` itself.
+        """
+        if offsets == ALL:
             return self.state
         memory = np.zeros(6, np.uint64)
-        memory[:4], memory[4], memory[5] = self.state, place[0] // 4, quarter(place[1])
+        memory[:4], memory[4], memory[5] = self.state, offsets[0] // 4, quarter(offsets[1])
         self.state = memory[:4]
         return memory
 
     def seed(self, seed: int) -> None:
-        """Start the stream of `seed`."""
+        """Restart the stream from `seed`."""
         state: dict[str, Any] = dict(np.random.SFC64(seed).state)
         self.state[:] = state["state"]["state"]
 
     def get_state(self) -> Tensor:
-        """Where the stream stands, in bytes."""
+        """Return a copy of the RNG state as a byte tensor."""
         return torch.tensor(self.state.view(np.uint8))
 
     def set_state(self, state: Tensor) -> None:
-        """Go on from there."""
+        """Restore an RNG state that `get_state` returned."""
         self.state[:] = state.numpy().view(np.uint64)
 
-    def words(self, rows: int, columns: int, place: Place = ALL) -> Array:
-        """The next [rows, columns] 16-bit words; a row takes whole 64-bit words, those of units elsewhere, too."""
-        before, after = place
+    def words(self, rows: int, columns: int, offsets: Place = ALL) -> Array:
+        """Draw [rows, columns] random 16-bit words.
+
+        Each row consumes whole 64-bit words, including the words for the units of other shards.
+        """
+        before, after = offsets
         words = np.empty((rows, quarter(before + columns + after)), np.uint64)
         _draw(self.state, words)
         return words.view(np.uint16)[:, before : before + columns]
@@ -71,22 +77,22 @@ class Noise:
 
 @inside
 def quarter(columns: int) -> int:
-    """How many 64-bit words hold `columns` 16-bit words."""
+    """Return the number of 64-bit words needed for `columns` 16-bit words."""
     return (columns + 3) // 4
 
 
-def threshold_states(probability: Tensor, noise: Noise, place: Place = ALL) -> Tensor:
-    """Binary states of `probability` [rows, columns], in its dtype: 1 where (word + ½) / 2^16 < probability.
+def threshold_states(probability: Tensor, noise: Noise, offsets: Place = ALL) -> Tensor:
+    """Sample binary states with the given `probability` [rows, columns], in its dtype, from the stream `noise`.
 
-    The plain form of what `sample_hidden` does in passing, with the same words.
+    This is the unfused equivalent of the sampling in `sample_hidden`, and consumes the same random words.
     """
     rows, columns = probability.shape
-    words = noise.words(rows, columns) if place == ALL else noise.words(rows, columns, place)
+    words = noise.words(rows, columns) if offsets == ALL else noise.words(rows, columns, offsets)
     return states(probability, words)
 
 
 def states(probability: Tensor, words: Array) -> Tensor:
-    """Those that 16-bit `words` [rows, columns] decide, as `threshold_states` says."""
+    """Turn random 16-bit `words` [rows, columns] into binary states: 1 where (word + 0.5) / 2^16 < probability."""
     numbers = torch.from_numpy(words.astype(np.int32)).to(probability.device)
     return ((numbers + 0.5) < probability * 65536).to(probability.dtype)
 
@@ -99,7 +105,10 @@ def _draw(state: Array, words: Array) -> None:
 
 @inside
 def unit_words(state: Array, words: Array) -> None:
-    """Fill `words` with those of the units that are here: see `Noise.of_units`."""
+    """Fill `words` with one row's random words for this rank's units, skipping the words for other shards.
+
+    `state` comes from `Noise.get_shard_state`.
+    """
     if len(state) > 4:
         _skip(state, state[4])
     sfc64(state, words)
@@ -116,7 +125,7 @@ def _skip(state: Array, count: Any) -> None:
 
 @inside
 def sfc64(state: Array, words: Array) -> None:
-    """Fill `words` [n] uint64 from the stream of `state`; for use inside kernels."""
+    """Fill `words` [n] uint64 from the SFC64 generator, and advance its `state` in place."""
     a, b, c, counter = state[0], state[1], state[2], state[3]
     for i in range(len(words)):
         word = a + b + counter
@@ -128,22 +137,22 @@ def sfc64(state: Array, words: Array) -> None:
     state[0], state[1], state[2], state[3] = a, b, c, counter
 
 
-def numbered_states(probability: Tensor, numbers: Tensor, seed: int) -> Tensor:
-    """Binary states of `probability` [rows, columns], in its dtype.
+def numbered_states(probability: Tensor, indices: Tensor, seed: int) -> Tensor:
+    """Sample binary states with noise that depends only on `seed` and on each example's index.
 
     Args:
-        probability: of each unit.
-        numbers: [rows] int64, of the examples; each has noise of its own under `seed`.
-        seed: of the noise, not negative.
+        probability: Probability of each unit, [rows, columns]. The result has the same dtype.
+        indices: Index of each row's example, [rows] int64.
+        seed: Nonnegative seed of the noise.
     """
-    return states(probability, _words(numbers.numpy(), probability.shape[1], seed))
+    return states(probability, _words(indices.numpy(), probability.shape[1], seed))
 
 
-def _words(numbers: Array, columns: int, seed: int) -> Array:
-    """[rows, columns] 16-bit words; a row takes whole 64-bit words."""
+def _words(indices: Array, columns: int, seed: int) -> Array:
+    """Return [rows, columns] random 16-bit words, where each row depends only on its index and `seed`."""
     width = quarter(columns)
-    place = numbers.astype(np.uint64)[:, None] * np.uint64(width) + np.arange(1, width + 1, dtype=np.uint64)
-    z: Array = place * _GAMMA + np.uint64(seed)
+    counter = indices.astype(np.uint64)[:, None] * np.uint64(width) + np.arange(1, width + 1, dtype=np.uint64)
+    z: Array = counter * _GAMMA + np.uint64(seed)
     z = (z ^ (z >> np.uint64(30))) * _FIRST
     z = (z ^ (z >> np.uint64(27))) * _SECOND
     words: Array = (z ^ (z >> np.uint64(31))).view(np.uint16)

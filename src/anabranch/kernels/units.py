@@ -1,7 +1,7 @@
-"""Fused element-wise passes for the units of RBMs and denoising autoencoders.
+"""Fused element-wise kernels for the units of RBMs and denoising autoencoders.
 
-`x` [rows, units] is the input from the other layer (float32, float64, or bfloat16 as uint16) and is overwritten;
-`bias` and `total` [units] are of the weights' type.
+`x` [rows, units] is the input from the other layer (float32, float64, or bfloat16 viewed as uint16), and is
+overwritten. `bias` and `total` [units] have the dtype of the weights. σ is the logistic sigmoid.
 """
 
 import math
@@ -18,9 +18,10 @@ _MIDDLE = np.float32(0.5)
 
 @compiled
 def sample_hidden(x: Array, bias: Array, noise: Array, scale: float, states: Array, total: Array) -> None:
-    """With p = σ(x + bias): `states` [rows, units] are drawn from p; x = scale · p; `total` += its sum over the rows.
+    """Sample binary `states` [rows, units] with probabilities p = sigmoid(x + bias), and set x = scale · p.
 
-    A state is 1 where the next 16-bit word of the stream `noise`, plus a half, is less than 2^16 p; else it is 0.
+    The column sums of the new `x` are added to `total`. A state is 1 if the next 16-bit word of the RNG stream `noise`,
+    plus 0.5, is less than 2^16 p.
     """
     row = np.empty(quarter(x.shape[1]), np.uint64)
     words = row.view(np.uint16)
@@ -35,7 +36,7 @@ def sample_hidden(x: Array, bias: Array, noise: Array, scale: float, states: Arr
 
 @compiled
 def hidden_mean(x: Array, bias: Array, scale: float, total: Array) -> None:
-    """X = scale · σ(x + bias); its sum over the rows is added to `total`."""
+    """Set x = scale · sigmoid(x + bias) in place, and add its column sums to `total`."""
     for i in range(x.shape[0]):
         for j in range(x.shape[1]):
             x[i, j] = store(scale * sigmoid(load(x[i, j]) + bias[j]), x)
@@ -44,7 +45,7 @@ def hidden_mean(x: Array, bias: Array, scale: float, total: Array) -> None:
 
 @compiled
 def mean_difference(x: Array, y: Array, total: Array) -> None:
-    """`total` [units] is the mean of x over its rows, less that of y."""
+    """Write the column means of `x` minus the column means of `y` to `total` [units]."""
     other = np.zeros_like(total)
     total[:] = 0
     for i in range(x.shape[0]):
@@ -53,14 +54,14 @@ def mean_difference(x: Array, y: Array, total: Array) -> None:
     for i in range(y.shape[0]):
         for j in range(y.shape[1]):
             other[j] += load(y[i, j])
-    # Divided at the end, for sums of zeros and ones are exact.
+    # Divide at the end, because sums of zeros and ones are exact.
     for j in range(len(total)):
         total[j] = total[j] / x.shape[0] - other[j] / y.shape[0]
 
 
 @compiled
 def visible_mean(x: Array, bias: Array, linear: bool) -> None:
-    """X = σ(x + bias), or x + bias where the units are `linear` (Gaussian)."""
+    """Set x = sigmoid(x + bias) in place, or x = x + bias if the units are `linear` (Gaussian)."""
     for i in range(x.shape[0]):
         for j in range(x.shape[1]):
             y = load(x[i, j]) + bias[j]
@@ -69,10 +70,14 @@ def visible_mean(x: Array, bias: Array, linear: bool) -> None:
 
 @compiled
 def reconstruct(x: Array, bias: Array, linear: bool, v: Array, scale: float, total: Array) -> float:
-    """As `visible_mean`; scale · Σ (x - v) over the rows is added to `total`; returns Σ (v - x)² over everything."""
+    """Reconstruct the visible data `v` in `x`, and return the total squared error Σ (v - x)².
+
+    `x` becomes sigmoid(x + bias), or x + bias if the units are `linear`. The column sums of scale · (x - v) are added
+    to `total`.
+    """
     squares = 0.0
     for i in range(x.shape[0]):
-        row: Any = np.float32(0)  # a Python zero would make all of it float64
+        row: Any = np.float32(0)  # a Python zero would promote the arithmetic to float64
         for j in range(x.shape[1]):
             y = load(x[i, j]) + bias[j]
             mean = y if linear else sigmoid(y)
@@ -85,14 +90,14 @@ def reconstruct(x: Array, bias: Array, linear: bool, v: Array, scale: float, tot
 
 
 _ZERO, _HALF, _ONE = np.float32(0), np.float32(0.5), np.float32(1)  # a Python number would turn float32 into float64
-_BLOCK = 64  # factors from a half to 1, whose product still is a float32
+_BLOCK = 64  # a product of this many factors in [0.5, 1] does not underflow float32
 
 
 @compiled
 def corrupt(x: Array, noise: Array, keep: float, corrupted: Array) -> None:
-    """`corrupted` [rows, units] is x where a unit is kept, and 0 elsewhere; each is kept with probability `keep`.
+    """Copy `x` [rows, units] to `corrupted`, keeping each element with probability `keep` and zeroing the others.
 
-    `noise` [4] is the state of a stream (`Noise.state`).
+    `noise` [4] is the state of an RNG stream (`Noise.state`).
     """
     row = np.empty(quarter(x.shape[1]), np.uint64)
     words = row.view(np.uint16)
@@ -105,9 +110,11 @@ def corrupt(x: Array, noise: Array, keep: float, corrupted: Array) -> None:
 
 @compiled
 def visible_delta(x: Array, bias: Array, linear: bool, v: Array, scale: float, total: Array) -> float:
-    """With z = σ(x + bias), or x + bias where the units are `linear`: x = scale · (z - v), added up in `total`.
+    """Overwrite `x` with the scaled gradient of the reconstruction loss for the targets `v`, and return the loss.
 
-    Returns the loss over everything: the cross-entropy of v and z in nats, or of linear units half the squared error.
+    The reconstruction is z = sigmoid(x + bias), or x + bias if the units are `linear`. `x` becomes scale · (z - v), and
+    its column sums are added to `total`. The loss is summed over all elements. It is the cross-entropy in nats, or half
+    the squared error for linear units.
     """
     loss = 0.0
     likely = np.ones_like(bias)  # the probability of the likelier state of each unit
@@ -123,7 +130,7 @@ def visible_delta(x: Array, bias: Array, linear: bool, v: Array, scale: float, t
             if linear:
                 row += _HALF * difference * difference
             else:
-                row += (y if y > _ZERO else _ZERO) - target * y  # the cross-entropy, but for log(likely)
+                row += (y if y > _ZERO else _ZERO) - target * y  # the cross-entropy without its term -log(likely)
                 likely[j] = z if z > _HALF else _ONE - z
         loss += row - _log_product(likely)
     return loss
@@ -131,29 +138,29 @@ def visible_delta(x: Array, bias: Array, linear: bool, v: Array, scale: float, t
 
 @inside
 def _log_product(factors: Array) -> float:
-    """Log Π `factors` [n], each from a half to 1, with few logarithms."""
-    found = 0.0
+    """Return the sum of the logarithms of `factors` [n], each in [0.5, 1], with one logarithm per block."""
+    total = 0.0
     for start in range(0, len(factors), _BLOCK):
         product: Any = _ONE
         for factor in factors[start : start + _BLOCK]:
             product *= factor
-        found += math.log(product)
-    return found
-
-
-# The inner sum of an RBM's exact partition function, without an exponential or a logarithm for each term.
+        total += math.log(product)
+    return total
 
 
 @compiled
-def sum_softplus(exp_x: Array, exp_y: Array, together: int) -> Array:
-    """Σ_i log(1 + exp_x[i, s] · exp_y[i]) for each s; `together` factors are multiplied before each logarithm."""
+def sum_softplus(exp_x: Array, exp_y: Array, group_size: int) -> Array:
+    """Return Σ_i log(1 + exp_x[i, s] · exp_y[i]) for each state s: the inner sum of an RBM's partition function.
+
+    To save logarithms, `group_size` factors are multiplied before each one is taken.
+    """
     units, states = exp_x.shape
     total, product = np.zeros(states), np.ones(states)
     for i in range(units):
         row, factor = exp_x[i], exp_y[i]
         for s in range(states):
             product[s] *= 1.0 + row[s] * factor
-        if (i + 1) % together == 0 or i + 1 == units:
+        if (i + 1) % group_size == 0 or i + 1 == units:
             for s in range(states):
                 total[s] += np.log(product[s])
                 product[s] = 1.0

@@ -1,8 +1,8 @@
-"""Gradient descent with momentum on flat weights, in one pass (Hinton 2010, section 9: v ← μ v + g; w ← w - η v).
+"""Fused kernels for SGD with momentum on flat weights (Hinton 2010, section 9: v ← μ v + g; w ← w - η v).
 
-This is `torch.optim.SGD` with momentum and without dampening, with an L2 penalty on the first weights alone.
-`w`, `v` [P]; the gradient comes in two parts, `first` [S] of the penalised weights (in any of the three types) and
-`rest` [P - S] of the others.
+This is `torch.optim.SGD` with momentum and no dampening, with an L2 penalty on the first S of the P weights only. `w`
+and `v` are [P]. The gradient comes in two pieces: `first` [S] for the penalized weights, in float32, float64 or
+bfloat16, and `rest` [P - S] for the others.
 """
 
 from anabranch.kernels.kernel import Array, compiled, inside, load, store
@@ -18,38 +18,44 @@ def momentum_step(
     copy: Array,
     rate: float,
     momentum: float,
-    cost: float,
+    decay: float,
 ) -> None:
-    """V ← momentum · v + g + cost · w, then w ← w - rate · v; `cost` counts for the weights of `first`.
+    """Apply one SGD step with momentum in place: v ← momentum · v + g + decay · w, then w ← w - rate · v.
 
-    Their gradient is scale · `first`. `copy` [S] becomes their new values, in its own type.
+    Weight decay applies only to the first S weights, whose gradient is scale · `first`. Their new values are also
+    written to `copy` [S], in its dtype. `rest` is the gradient of the remaining weights.
     """
     for i in range(len(first)):
-        v[i] = momentum * v[i] + scale * load(first[i]) + cost * w[i]
+        v[i] = momentum * v[i] + scale * load(first[i]) + decay * w[i]
         w[i] -= rate * v[i]
         copy[i] = store(w[i], copy)
-    _rest(w, v, rest, rate, momentum)
+    _update_remaining(w, v, rest, rate, momentum)
 
 
 @compiled
-def momentum_step_after(w: Array, v: Array, first: int, rest: Array, rate: float, momentum: float, cost: float) -> None:
-    """The same where the `first` elements of `v` hold momentum · v + g already, without a copy."""
+def momentum_step_after(
+    w: Array, v: Array, first: int, rest: Array, rate: float, momentum: float, decay: float
+) -> None:
+    """Finish an SGD step with momentum, where the `first` leading elements of `v` already hold momentum · v + g.
+
+    Weight decay applies only to those elements. `rest` is the gradient of the remaining weights.
+    """
     for i in range(first):
-        v[i] += cost * w[i]
+        v[i] += decay * w[i]
         w[i] -= rate * v[i]
-    _rest(w, v, rest, rate, momentum)
+    _update_remaining(w, v, rest, rate, momentum)
 
 
 @compiled
 def momentum_step_of_all(w: Array, v: Array, g: Array, rate: float, momentum: float) -> None:
-    """The same without a penalty, from the whole gradient `g` [P]."""
+    """Apply one SGD step with momentum and no weight decay to `w` and `v` in place, given the gradient `g` [P]."""
     for i in range(len(w)):
         v[i] = momentum * v[i] + g[i]
         w[i] -= rate * v[i]
 
 
 @inside
-def _rest(w: Array, v: Array, g: Array, rate: float, momentum: float) -> None:
+def _update_remaining(w: Array, v: Array, g: Array, rate: float, momentum: float) -> None:
     start = len(w) - len(g)
     for i in range(start, len(w)):
         v[i] = momentum * v[i] + g[i - start]

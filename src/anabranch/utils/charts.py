@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 MAX_TICKS = 8
-MIN_TICK_RATIO = 1.3  # between neighbouring ticks of a logarithmic axis
+MIN_TICK_RATIO = 1.3  # between neighboring ticks of a logarithmic axis
 
 ChartKind = Literal["lines", "bars", "stacked bars"]
 
@@ -19,11 +19,11 @@ class Axis:
     """One axis of a chart.
 
     Attributes:
-        title: the quantity and its unit.
-        log: whether the scale is logarithmic.
-        from_zero: whether a linear scale includes 0.
-        ticks: tick positions; if empty, the renderer chooses them.
-        suffix: text after each value, such as " s".
+        title: The quantity and its unit.
+        log: Whether the scale is logarithmic.
+        from_zero: Whether a linear scale includes 0.
+        ticks: Tick positions. If empty, the renderer chooses them.
+        suffix: Text after each value, such as " s".
     """
 
     title: str
@@ -35,18 +35,18 @@ class Axis:
 
 @dataclass(frozen=True)
 class Series:
-    """One line, or the bars of one colour.
+    """One data series of a chart: a line, or the bars of one color.
 
     Attributes:
-        name: label in the legend.
-        x: positions, or category names.
-        y: values; None leaves a gap.
-        spread: half the length of each value's error bar.
-        reference: whether this is a baseline, such as a paper's curve. Baselines are grey and dashed.
-        markers: whether the points of a line are marked.
-        neutral: whether this is a plain quantity rather than a run, task or strategy. It then has no colour of its
+        name: Label in the legend.
+        x: Positions, or category names.
+        y: Values. None leaves a gap.
+        spread: Half the length of each value's error bar.
+        reference: Whether this is a baseline, such as a paper's curve. Baselines are gray and dashed.
+        markers: Whether the points of a line are marked.
+        neutral: Whether this is a plain quantity rather than a run, task or strategy. It then has no color of its
             own in a report, and no legend when it is alone.
-        hollow: positions whose markers are hollow in image files. Reports flag these in a table.
+        hollow: Positions whose markers are hollow in image files. HTML reports flag these in a table.
     """
 
     name: str
@@ -64,13 +64,13 @@ class ChartSpec:
     """A pair of axes and the series drawn on them.
 
     Attributes:
-        series: in the order of the legend. The series of a bar chart share their categories.
-        x: the axis of positions or categories.
-        y: the axis of values.
-        kind: how the series are drawn.
-        name: identifier that is unique within a report; letters, digits and hyphens.
-        title: text above the chart.
-        note: a sentence or two of explanation, shown in reports only.
+        series: The data series, in legend order. The series of a bar chart share their categories.
+        x: The axis of positions or categories.
+        y: The axis of values.
+        kind: The chart type.
+        name: Identifier that is unique within a report, made of letters, digits and hyphens.
+        title: Text above the chart.
+        note: A sentence or two of explanation, shown only in HTML reports.
     """
 
     series: Sequence[Series]

@@ -1,4 +1,4 @@
-"""Processor cores: how many this process may use, and whether other programs are using them."""
+"""CPU and memory limits of this process, torch's thread count, and the CPU load from other programs."""
 
 import os
 import platform
@@ -14,23 +14,23 @@ from typing import NamedTuple
 
 from anabranch.utils.launch_info import local_ranks
 
-WORTH_THREADS = 10_000_000  # parameters times batch size, from where several threads pay
+MIN_WORK_FOR_THREADS = 10_000_000  # parameters times batch size from which several threads are faster than one
 CGROUPS = Path("/sys/fs/cgroup")
 _OWN_CGROUPS = Path("/proc/self/cgroup")
 
 
 def cores() -> int:
-    """Those that this process may run on, but no more than its container's quota pays for."""
+    """Return the number of cores that this process may use, given its affinity mask and its cgroup CPU quota."""
     return least_share([allotment()])
 
 
 class Allotment(NamedTuple):
-    """The processor time that a process may use.
+    """The CPU cores and quotas available to one process.
 
     Attributes:
-        host: name of its machine.
-        cores: numbers of the cores that it may run on.
-        quotas: limits in cores, by the identity of the control group that sets each.
+        host: Host name of the process's machine.
+        cores: Indices of the cores that the process may run on.
+        quotas: CPU limits in cores, keyed by the identity of the control group that sets each limit.
     """
 
     host: str
@@ -39,21 +39,22 @@ class Allotment(NamedTuple):
 
 
 def allotment() -> Allotment:
-    """This process's."""
+    """Return the host name, affinity mask and cgroup CPU quotas of this process."""
     return Allotment(platform.node(), get_affinity(), _own_quotas())
 
 
 def get_affinity() -> list[int]:
-    """Return the numbers of the cores that this process may run on: all cores on a system without affinity masks."""
+    """Return the indices of the cores that this process may run on: all cores on a system without affinity masks."""
     if hasattr(os, "sched_getaffinity"):
         return sorted(os.sched_getaffinity(0))
     return list(range(os.cpu_count() or 1))
 
 
 def least_share(ranks: Sequence[Allotment]) -> int:
-    """Cores for each of `ranks`, bound or not: a core, or a quota, is divided among those that may use it.
+    """Return the number of cores that every rank can use, when shared cores and quotas are divided evenly.
 
-    The least of all, for a run's record holds one number of threads, on which its bits depend.
+    The ranks may or may not be bound to cores. The result is the minimum over the ranks, because a run records a single
+    thread count and its results depend bitwise on that count.
     """
     users = Counter((rank.host, core) for rank in ranks for core in rank.cores)
     members = Counter((rank.host, group) for rank in ranks for group in rank.quotas)
@@ -63,19 +64,22 @@ def least_share(ranks: Sequence[Allotment]) -> int:
 
 
 def unjoined_share() -> int:
-    """Cores for a process that trains alone, perhaps beside other tasks of its launcher, which it cannot ask."""
-    own = allotment()
-    bound = len(own.cores) < (os.cpu_count() or 1) and "LOCAL_WORLD_SIZE" not in os.environ  # torchrun binds nothing
-    return least_share([own] * (1 if bound else local_ranks()))
+    """Return the number of cores for a single-process run that may share the machine with its launcher's other tasks.
+
+    The process does not communicate with those tasks, so its share is estimated from the environment.
+    """
+    limits = allotment()
+    bound = len(limits.cores) < (os.cpu_count() or 1) and "LOCAL_WORLD_SIZE" not in os.environ  # torchrun binds nothing
+    return least_share([limits] * (1 if bound else local_ranks()))
 
 
 def useful_threads(parameters: int, batch: int, cores: int) -> int:
-    """Threads for one rank that has so many cores: all of them, or one where a step is too short to be shared.
+    """Return the thread count for a rank: all of its `cores`, or 1 if a step is too small to gain from threads.
 
-    A batch of matrix products of 10 million multiplications takes 0.2 ms on one core, about what two threads spend on
-    meeting each other when another process wants a core. The result never exceeds OMP_NUM_THREADS.
+    Matmuls with 10 million multiplications take 0.2 ms on one core, which is about the cost of synchronizing two
+    threads when another process competes for a core. The result never exceeds OMP_NUM_THREADS.
     """
-    return min(cores, _omp_threads() or cores) if parameters * batch >= WORTH_THREADS else 1
+    return min(cores, _omp_threads() or cores) if parameters * batch >= MIN_WORK_FOR_THREADS else 1
 
 
 def _omp_threads() -> int:
@@ -85,23 +89,23 @@ def _omp_threads() -> int:
 
 
 def share_of_cores(users: Sequence[int]) -> int:
-    """Whole cores, at least one, out of some that have so many users each."""
+    """Return one process's share of cores, where core i is shared by `users[i]` processes. Round down to at least 1."""
     return max(1, int(sum(Fraction(1, number) for number in users)))
 
 
-def read_cpu_quotas(root: Path, own: str) -> dict[str, float]:
+def read_cpu_quotas(root: Path, membership: str) -> dict[str, float]:
     """Return the CPU limit, in cores, of every control group that contains this process.
 
     The keys are device and inode numbers. Unlike paths, these identify a group across containers.
 
     Args:
-        root: where the control groups are mounted, of either version.
-        own: content of /proc/self/cgroup: lines like "0::/user.slice" or "1:cpu,cpuacct:/docker/…".
+        root: Mount point of the control groups (cgroup v1 or v2).
+        membership: Content of /proc/self/cgroup, with lines like "0::/user.slice" or "1:cpu,cpuacct:/docker/…".
     """
     quotas = {}
-    for folder in _cgroup_folders(root, own, "cpu"):
+    for folder in _cgroup_folders(root, membership, "cpu"):
         version_1 = [_read(folder / "cpu.cfs_quota_us"), _read(folder / "cpu.cfs_period_us")]
-        with suppress(OSError, ValueError, ZeroDivisionError):  # no limit is "max", or no file
+        with suppress(OSError, ValueError, ZeroDivisionError):  # without a limit, the file says "max" or is missing
             quota, period = map(int, _read(folder / "cpu.max").split() or version_1)
             if quota > 0:
                 status = folder.stat()
@@ -109,21 +113,25 @@ def read_cpu_quotas(root: Path, own: str) -> dict[str, float]:
     return quotas
 
 
-def read_memory_limit(root: Path = CGROUPS, own: str | None = None) -> int | None:
+def read_memory_limit(root: Path = CGROUPS, membership: str | None = None) -> int | None:
     """Return the lowest memory limit, in bytes, of the control groups that contain this process, or None.
 
     Args:
-        root: where the control groups are mounted, of either version.
-        own: content of /proc/self/cgroup. Default: that of this process.
+        root: Mount point of the control groups (cgroup v1 or v2).
+        membership: Content of /proc/self/cgroup. Default: read from that file.
     """
-    folders = {root, root / "memory", *_cgroup_folders(root, _read(_OWN_CGROUPS) if own is None else own, "memory")}
+    folders = {
+        root,
+        root / "memory",
+        *_cgroup_folders(root, _read(_OWN_CGROUPS) if membership is None else membership, "memory"),
+    }
     limits = [_read(folder / name).strip() for folder in folders for name in ("memory.max", "memory.limit_in_bytes")]
     return min((int(limit) for limit in limits if limit.isdecimal()), default=None)
 
 
-def _cgroup_folders(root: Path, own: str, controller: str) -> Iterator[Path]:
+def _cgroup_folders(root: Path, membership: str, controller: str) -> Iterator[Path]:
     """Yield the folders of this process's control group and of its ancestors."""
-    for line in own.splitlines():
+    for line in membership.splitlines():
         controllers, _, path = line.partition(":")[2].partition(":")
         if not controllers or controller in controllers.split(","):
             mount, group = root / controller if controllers else root, Path(path.strip("/"))
@@ -159,7 +167,7 @@ class _ThreadCounts:
 
     @contextmanager
     def scope(self, threads: int | None) -> Iterator[None]:
-        import torch  # which launchers do without
+        import torch  # imported lazily, because launchers do not need it
 
         with self._lock:
             before = torch.get_num_threads()
@@ -206,61 +214,64 @@ def set_threads(threads: int) -> None:
     _THREAD_COUNTS.set(threads)
 
 
-MUCH = 0.1  # part of the cores' time, from which on measurements suffer
-_TICKS = 100  # of the kernel's accounts, a second
-_BUSY = (0, 1, 2, 5, 6, 7)  # of the columns of /proc/stat: user, nice, system, irq, softirq, steal
+MIN_DISTURBING_LOAD = 0.1  # fraction of CPU time used by other programs from which timings are unreliable
+_TICKS_PER_SECOND = 100  # clock ticks per second in /proc
+_BUSY_COLUMNS = (0, 1, 2, 5, 6, 7)  # columns of /proc/stat: user, nice, system, irq, softirq, steal
 
 
 class LoadWatch:
-    """What others compute, from its making on, beside this process and all that it has started."""
+    """A monitor of the CPU time used by other programs, which are all processes but this one and its descendants."""
 
     def __init__(self) -> None:
-        self._began = _now()
+        self._start = _read_cpu_times()
 
     def share(self) -> float:
-        """The part of the usable cores' time that others had until now; 0 where the system keeps no accounts."""
-        (since, all_before, own_before), (now, spent, own) = self._began, _now()
-        if not spent or now == since:
+        """Return the fraction of the available CPU time that other programs used since this monitor was created.
+
+        Return 0 on systems without /proc/stat.
+        """
+        (start, busy_before, tree_time_before), (now, busy, tree_time) = self._start, _read_cpu_times()
+        if not busy or now == start:
             return 0.0
-        theirs = (spent - all_before) - (own - own_before)
-        return min(max(theirs / (now - since) / len(get_affinity()), 0.0), 1.0)
+        other_time = (busy - busy_before) - (tree_time - tree_time_before)
+        return min(max(other_time / (now - start) / len(get_affinity()), 0.0), 1.0)
 
 
 def disturbance(share: float) -> str:
-    """What to say of measurements during which others had so much of the cores' time; nothing where it was little."""
-    if share < MUCH:
+    """Return a warning that other programs used `share` of the CPU time during a measurement, or "" if it is small."""
+    if share < MIN_DISTURBING_LOAD:
         return ""
     return (
-        f"other programs had {100 * share:.0f} % of the cores' time meanwhile, so that these times are too long: "
-        "measure again when nothing else runs"
+        f"other programs used {share:.0%} of the CPU time, so the measured times are too long. "
+        "Measure again on an idle machine"
     )
 
 
-def _now() -> tuple[float, float, float]:
-    """The clock, and the seconds that our cores have computed for anybody, and for us."""
-    accounts = Path("/proc/stat")
-    if not accounts.exists():
+def _read_cpu_times() -> tuple[float, float, float]:
+    """Return the clock, the busy time of the available cores, and this process tree's CPU time, all in seconds."""
+    stat_file = Path("/proc/stat")
+    if not stat_file.exists():
         return time.monotonic(), 0.0, 0.0
     names = {f"cpu{core}" for core in get_affinity()}
-    lines = [line.split() for line in accounts.read_text().splitlines()]
-    spent = sum(int(line[1 + column]) for line in lines if line[0] in names for column in _BUSY)
-    return time.monotonic(), spent / _TICKS, _own() / _TICKS
+    lines = [line.split() for line in stat_file.read_text().splitlines()]
+    busy = sum(int(line[1 + column]) for line in lines if line[0] in names for column in _BUSY_COLUMNS)
+    return time.monotonic(), busy / _TICKS_PER_SECOND, _count_tree_ticks() / _TICKS_PER_SECOND
 
 
-def _own() -> int:
-    """Ticks of this process and its living descendants, with those of their children that have ended."""
+def _count_tree_ticks() -> int:
+    """Return the CPU ticks used by this process and its running descendants, including their finished children."""
     parents, ticks = dict[int, int](), dict[int, int]()
     for path in Path("/proc").glob("[0-9]*/stat"):
         try:
             fields = path.read_text(errors="replace").rpartition(")")[2].split()
-        except OSError:  # it has ended
+        except OSError:  # the process has exited
             continue
         pid = int(path.parent.name)
         parents[pid], ticks[pid] = int(fields[1]), sum(map(int, fields[11:15]))
-    return sum(spent for pid, spent in ticks.items() if _descends(pid, parents))
+    return sum(spent for pid, spent in ticks.items() if _is_in_process_tree(pid, parents))
 
 
-def _descends(pid: int, parents: dict[int, int]) -> bool:
+def _is_in_process_tree(pid: int, parents: dict[int, int]) -> bool:
     while pid and pid != os.getpid():
         pid = parents.get(pid, 0)
     return bool(pid)

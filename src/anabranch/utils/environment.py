@@ -1,4 +1,4 @@
-"""What a result depends on beside its options: versions, the machine, and the commit of the folder that it ran in."""
+"""A description of the environment of a run: package versions, hardware and git commit."""
 
 import platform
 import subprocess
@@ -16,10 +16,10 @@ GIT_SECONDS = 5.0  # a repository on a slow network must not hold up a run
 
 
 def environment() -> dict[str, Any]:
-    """For `environment.json` and `results.json`; what cannot be told is None.
+    """Return the package versions, hardware and git commit to record in `environment.json` and `results.json`.
 
-    `mpi` is the library's own name and version, where this process has loaded one; `commit` ends in "-dirty" where
-    files under version control were changed since.
+    Unknown values are None. `mpi` is the name and version of the MPI library, if this process has loaded one. `commit`
+    is that of the working directory, and ends in "-dirty" if tracked files have uncommitted changes.
     """
     return {
         "anabranch": __version__,
@@ -37,15 +37,15 @@ def environment() -> dict[str, Any]:
 
 
 def commit(folder: Path) -> str | None:
-    """The commit that is checked out in `folder`; None where it is in no repository, or there is no git."""
+    """Return the git commit checked out in `folder`, or None if it is not in a repository or git is unavailable."""
     command = ["git", "--no-optional-locks", "describe", "--always", "--dirty", "--abbrev=40", "--exclude=*"]
     try:
-        done = subprocess.run(
+        result = subprocess.run(
             command, cwd=folder, capture_output=True, text=True, check=False, timeout=GIT_SECONDS, errors="replace"
         )
     except (OSError, subprocess.TimeoutExpired):
         return None
-    return done.stdout.strip() or None
+    return result.stdout.strip() or None
 
 
 def _version(package: str) -> str | None:
@@ -56,7 +56,7 @@ def _version(package: str) -> str | None:
 
 
 def _mpi_library() -> str | None:
-    """Asked of mpi4py only where it is loaded: loading it starts MPI."""
+    """Return the MPI library's version string, or None if mpi4py is not loaded. Importing it would initialize MPI."""
     loaded = sys.modules.get("mpi4py.MPI")
     if loaded is None:
         return None

@@ -14,8 +14,11 @@ from anabranch.utils.option_names import STANDARD_NAMES, to_stored_value
 _KEY = "option"  # in a field's metadata
 
 
-class Usual(float):
-    """A default that the user did not ask for, so a value that suits the run better may replace it."""
+class DefaultFloat(float):
+    """A float that marks a default rather than a user's choice, so a value that suits the run may replace it."""
+
+
+Usual = DefaultFloat  # deprecated
 
 
 @dataclass(frozen=True)
@@ -45,7 +48,7 @@ class Range:
 
 @dataclass(frozen=True)
 class Option:
-    """The declaration of a field: the arguments of `option`, and the field's name and default."""
+    """The metadata of an option field: the arguments of `option`, and the field's name and default."""
 
     help: str = ""
     flag: str | None = ""
@@ -89,17 +92,17 @@ def option(
 
     Args:
         default: The value if none is given.
-        help: A description, as a phrase without a full stop.
+        help: A description, as a phrase without a final period.
         flag: The name on the command line and in `config.toml`, if it is not the field's. None for a Python-only field.
-        usual: The default in words, if its value does not explain it: "an epoch".
-        paper: The paper's symbol for it.
-        metavar: The placeholder for its value in `--help`. By default it follows from the type.
+        usual: The default in words, if its value does not explain it, such as "one epoch".
+        paper: The symbol that the paper uses for the option.
+        metavar: The placeholder for the value in `--help`. By default it follows from the type.
         least: Inclusive lower bound.
         above: Exclusive lower bound.
         most: Inclusive upper bound.
         below: Exclusive upper bound.
         reason: The start of the error message for a value below `least`.
-        needs: What a run must have for the option to take effect. Without it, only the default is accepted.
+        needs: The features that a run must have for the option to take effect. Otherwise only the default is accepted.
         resumable: Whether a resumed run may change it. Most such options do not affect the result.
         local: Whether it may differ between ranks.
         timing: Whether it changes a run's virtual time but not its result. This implies `resumable`.
@@ -111,25 +114,25 @@ def option(
     return field(default=default, metadata={_KEY: declaration})
 
 
-def options_of(kind: Any, *, undeclared: bool = False) -> tuple[Option, ...]:
+def options_of(cls: Any, *, undeclared: bool = False) -> tuple[Option, ...]:
     """Return the options of a dataclass in field order, including its plain fields if `undeclared` is true.
 
     A subclass that only overrides the default of a field inherits the rest of its declaration.
     """
     fallback = Option() if undeclared else None
-    declarations = ((_find_declaration(kind, one) or fallback, one) for one in fields(kind))
-    return tuple(_bind(declaration, one) for declaration, one in declarations if declaration)
+    declarations = ((_find_declaration(cls, member) or fallback, member) for member in fields(cls))
+    return tuple(_bind(declaration, member) for declaration, member in declarations if declaration)
 
 
 def check_ranges(record: Any) -> None:
     """Reject values outside their declared ranges. Call it in the `__post_init__` of a dataclass with options."""
-    for one in options_of(type(record)):
-        value = getattr(record, one.name)
-        if value is None or not str(one.range) or value in one.range:
+    for declaration in options_of(type(record)):
+        value = getattr(record, declaration.name)
+        if value is None or not str(declaration.range) or value in declaration.range:
             continue
-        label = one.name if one.flag is None else flag(one.flag)
-        field_name = "" if one.flag in (None, one.name) else f" ({one.name})"
-        raise UsageError(f"{label}{field_name} must be {one.range}, not {value}; it is {one.usual} unless given.")
+        label = declaration.name if declaration.flag is None else flag(declaration.flag)
+        field_name = "" if declaration.flag in (None, declaration.name) else f" ({declaration.name})"
+        raise UsageError(f"{label}{field_name} must be {declaration.range}, not {value}. Default: {declaration.usual}.")
 
 
 def to_stored_options(options: Mapping[str, Any], defaults: Mapping[str, Any] | None = None) -> dict[str, Any]:
@@ -137,10 +140,7 @@ def to_stored_options(options: Mapping[str, Any], defaults: Mapping[str, Any] | 
 
     Args:
         options: Values by their standard or stored names. None under a standard name means that it is not set.
-        defaults: Values that mean the same under the stored names, for callers whose signature has both names.
-
-    Raises:
-        UsageError: An option has different values under its two names.
+        defaults: Default values of the stored names, which count as not set. For callers that accept both names.
     """
     converted = {name: to_stored_value(name, value) for name, value in options.items()}
     for stored, standard in STANDARD_NAMES.items():
@@ -155,17 +155,19 @@ def to_stored_options(options: Mapping[str, Any], defaults: Mapping[str, Any] | 
     return converted
 
 
-def _find_declaration(kind: Any, own: Field[Any]) -> Option | None:
-    if _KEY in own.metadata:
-        declaration: Option = own.metadata[_KEY]
+def _find_declaration(cls: Any, member: Field[Any]) -> Option | None:
+    if _KEY in member.metadata:
+        declaration: Option = member.metadata[_KEY]
         return declaration
-    base_fields = (vars(base).get("__dataclass_fields__", {}).get(own.name) for base in kind.__mro__)
+    base_fields = (vars(base).get("__dataclass_fields__", {}).get(member.name) for base in cls.__mro__)
     inherited = next((f.metadata[_KEY] for f in base_fields if f is not None and _KEY in f.metadata), None)
     return replace(inherited, usual="") if inherited else None
 
 
-def _bind(declaration: Option, own: Field[Any]) -> Option:
-    """Complete a declaration with the name and the default of its field."""
-    usual = f"{own.default:g}" if isinstance(own.default, float) else str(own.default)
-    flag = own.name if declaration.flag == "" else declaration.flag
-    return replace(declaration, name=own.name, default=own.default, flag=flag, usual=declaration.usual or usual)
+def _bind(declaration: Option, member: Field[Any]) -> Option:
+    """Return `declaration` completed with the name and the default of its dataclass field."""
+    default_text = f"{member.default:g}" if isinstance(member.default, float) else str(member.default)
+    flag = member.name if declaration.flag == "" else declaration.flag
+    return replace(
+        declaration, name=member.name, default=member.default, flag=flag, usual=declaration.usual or default_text
+    )

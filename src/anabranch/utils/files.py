@@ -1,4 +1,4 @@
-"""Files that are either whole or not there: written beside their place, flushed to the disk, then renamed into it."""
+"""Atomic file writes, and free-space checks for the files that back shared memory."""
 
 import contextlib
 import errno
@@ -14,10 +14,9 @@ from anabranch.errors import StorageError, flag
 
 
 def write_bytes(path: Path, content: bytes) -> None:
-    """Write a whole file atomically; into what is there and no file, such as a pipe or a device, directly.
+    """Write a file atomically. A pipe or a device at `path` is written to directly.
 
-    Raises:
-        StorageError: the disk is full, or the place is not writable; the old file, if any, is untouched.
+    If the write fails, raise `StorageError` and leave any existing file untouched.
     """
     if path.exists() and not path.is_file() and not path.is_dir():
         _write_into(path, content)
@@ -28,8 +27,8 @@ def write_bytes(path: Path, content: bytes) -> None:
 
 @contextlib.contextmanager
 def replacing(path: Path) -> Iterator[Path]:
-    """Where to write a file that takes the place of `path` when it is whole."""
-    path = path.resolve()  # of a link, what it leads to is replaced, and not the link
+    """Yield a temporary path to write to. When the block succeeds, sync that file and rename it to `path`."""
+    path = path.resolve()  # replace the target of a symlink, not the link
     partial = path.with_name(f".{path.name}.partial")
     try:
         yield partial
@@ -53,33 +52,29 @@ def _write_into(path: Path, content: bytes) -> None:
 
 
 def sync_folder(path: Path) -> None:
-    """Bring the names in a folder to the disk: a renamed file may else have its old name after a power failure.
-
-    Raises:
-        OSError: the disk fails.
-    """
+    """Flush a directory's entries to disk, so that a rename survives a power failure."""
     handle = os.open(path, os.O_RDONLY)
     try:
         os.fsync(handle)
     except OSError as error:
-        if error.errno not in (errno.EINVAL, errno.ENOTSUP):  # some file systems sync no folders
+        if error.errno not in (errno.EINVAL, errno.ENOTSUP):  # some file systems cannot sync directories
             raise
     finally:
         os.close(handle)
 
 
 def write_text(path: Path, content: str) -> None:
-    """As `write_bytes`, in UTF-8."""
+    """Write `content` to `path` atomically, encoded as UTF-8."""
     write_bytes(path, content.encode())
 
 
 def write_json(path: Path, content: Any) -> None:
-    """As `write_bytes`, indented for people."""
+    """Write `content` to `path` atomically as indented JSON."""
     write_text(path, json.dumps(content, indent=2, allow_nan=False) + "\n")
 
 
 def make_folder(path: Path) -> None:
-    """Create a folder and those above it, if they are not there."""
+    """Create a directory and any missing parents. Raise `StorageError` on failure."""
     try:
         path.mkdir(parents=True, exist_ok=True)
     except OSError as error:
@@ -87,7 +82,7 @@ def make_folder(path: Path) -> None:
 
 
 def make_writable_folder(path: Path) -> None:
-    """As `make_folder`, and try whether files can be written there: before the work whose result they are to hold."""
+    """Create a directory and check that it is writable, so that a command fails before its work and not after it."""
     make_folder(path)
     try:
         with tempfile.TemporaryFile(dir=path):
@@ -97,18 +92,13 @@ def make_writable_folder(path: Path) -> None:
 
 
 def storage_error(path: Path, error: OSError) -> StorageError:
-    """The sentence for a failed write to `path`."""
+    """Return the `StorageError` that explains a failed write to `path`."""
     if error.errno in (errno.ENOSPC, errno.EDQUOT):
         return StorageError(
-            f"no space left to write {path}: free some, then start again; a run goes on with {flag('resume')}."
+            f"No space left to write {path}. Free some disk space and try again; a training run can continue with "
+            f"{flag('resume')}."
         )
-    return StorageError(f"cannot write {path}: {error.strerror}; choose a place that is writable.")
-
-
-# Placement and space checks for the files behind shared memory.
-#
-# A mapped file gets its pages when they are first written. If its file system is full by then, the process dies of
-# SIGBUS, so space is checked or reserved in advance.
+    return StorageError(f"Cannot write {path}: {error.strerror}. Choose a writable location.")
 
 
 DEV_SHM = Path("/dev/shm")
@@ -132,8 +122,8 @@ def choose_mpi_folder(ranks: int) -> Path:
 def reserve_space(descriptor: int, size: int) -> None:
     """Extend an empty file to `size` bytes and allocate all of its blocks.
 
-    Raises:
-        OSError: the file system is full.
+    A memory-mapped file normally gets its pages on first write. If the file system is full by then, the process dies
+    of SIGBUS. Reserving the space raises `OSError` up front instead.
     """
     if hasattr(os, "posix_fallocate"):  # not on macOS
         try:

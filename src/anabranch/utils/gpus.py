@@ -1,4 +1,4 @@
-"""The GPUs that torch sees, and which of them is this process's."""
+"""Detection of CUDA devices, and selection of the GPU for this process."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -13,39 +13,40 @@ _SELECTED = ContextVar("gpu_selected", default=False)
 
 
 def count() -> int:
-    """How many torch can compute on here."""
+    """Return the number of CUDA devices that torch can use."""
     return torch.cuda.device_count() if torch.cuda.is_available() else 0
 
 
 def check() -> None:
-    """Refuse to go on without one."""
+    """Raise `UsageError` if no GPU is available."""
     if count():
         return
-    why = "torch sees no GPU here"
+    reason = "torch cannot find one"
     if torch.version.cuda is None:
-        why = f"this torch is a build for CPUs ({torch.__version__})"
+        reason = f"torch {torch.__version__} was built without CUDA"
     raise UsageError(
-        f"{flag('device')} cuda needs a GPU, but {why}: use {flag('device')} cpu, or see what `anabranch doctor` says."
+        f"{flag('device')} cuda needs a GPU, but {reason}. Use {flag('device')} cpu, or run `anabranch doctor` to "
+        "check the installation."
     )
 
 
-def take(place: int) -> None:
-    """Select this process's GPU for good, unless `using` has selected one. `place` is its rank on this machine."""
+def take(local_rank: int) -> None:
+    """Make the GPU for `local_rank` the current CUDA device, unless an enclosing `using` block has selected one."""
     check()
     if not _SELECTED.get():
-        torch.cuda.set_device(place % count())
+        torch.cuda.set_device(local_rank % count())
 
 
 @contextmanager
-def using(place: int, module: torch.nn.Module | None = None) -> Iterator[None]:
+def using(local_rank: int, module: torch.nn.Module | None = None) -> Iterator[None]:
     """Select a GPU for a block, and restore the program's current device afterwards.
 
     The first of these applies: the GPU that `module` is on, the index of the default device, a current device other
-    than 0, and the GPU for `place`, the process's rank on this machine. Device 0 does not count as a choice, because it
-    is also current in a program that has chosen none.
+    than 0, and the GPU for `local_rank`. Device 0 does not count as a choice, because it is also current in a program
+    that has chosen none.
     """
     check()
-    assigned = place % count()
+    assigned = local_rank % count()
     devices = [parameter.device for parameter in module.parameters()] if module is not None else []
     devices.append(torch.get_default_device())
     index = next((device.index for device in devices if device.type == "cuda" and device.index is not None), None)
@@ -53,8 +54,8 @@ def using(place: int, module: torch.nn.Module | None = None) -> Iterator[None]:
         index = torch.cuda.current_device() or assigned
     elif index == 0 and assigned:
         notice(
-            f"Local rank {place} trains on cuda:0, which the module or the default device names, so ranks may share "
-            f"that GPU. To avoid that, call torch.cuda.set_device({assigned}) before creating the module."
+            f"Local rank {local_rank} trains on cuda:0 because the module or the default device is on it, so ranks may "
+            f"share that GPU. To avoid this, call torch.cuda.set_device({assigned}) before creating the module."
         )
     token = _SELECTED.set(True)
     try:
@@ -65,5 +66,5 @@ def using(place: int, module: torch.nn.Module | None = None) -> Iterator[None]:
 
 
 def name(device: torch.device) -> str:
-    """What its maker calls it."""
+    """Return the product name of a GPU, or the device type for other devices."""
     return torch.cuda.get_device_name(device) if device.type == "cuda" else device.type

@@ -1,4 +1,4 @@
-"""What a user names by a Python path, as in `--model module:function`: imported from the current folder or the path."""
+"""Importing of user code that an option names, as in `--model module:function`."""
 
 import importlib
 import sys
@@ -10,19 +10,20 @@ from pathlib import Path
 from typing import Any
 
 from anabranch.errors import UsageError, flag
+from anabranch.utils.formatting import capitalize_first
 
-_HERE = Path(__file__).parents[1]
+_PACKAGE_DIR = Path(__file__).parents[1]
 _STANDARD_LIBRARY = Path(sysconfig.get_path("stdlib"))
 
 
 @dataclass(frozen=True)
 class Named:
-    """How an option that takes a Python path speaks.
+    """The wording of error messages for an option that takes an import path (module:name).
 
     Attributes:
-        option: its name, such as model.
-        kind: what the path leads to: function, class.
-        instead: what else to give, where the module cannot be imported.
+        option: Name of the option, such as "model".
+        kind: Kind of object that the path must name: "function" or "class".
+        instead: Advice to show if the module cannot be imported.
     """
 
     option: str
@@ -30,40 +31,49 @@ class Named:
     instead: str
 
 
-def imported(path: str, named: Named) -> Callable[..., Any]:
-    """What `path`, as in module:function, leads to."""
+def imported(path: str, spec: Named) -> Callable[..., Any]:
+    """Import and return the callable that `path` (module:name) names, searching the working directory too."""
     module_name, _, name = path.partition(":")
-    option = flag(named.option)
-    if (here := str(Path.cwd())) not in sys.path:
-        sys.path.insert(0, here)
+    option = flag(spec.option)
+    if (cwd := str(Path.cwd())) not in sys.path:
+        sys.path.insert(0, cwd)
     try:
         module = importlib.import_module(module_name)
     except ImportError as error:
-        raise UsageError(f"cannot import '{module_name}' for {option} ({error}): {named.instead}") from error
-    except (Exception, SystemExit) as error:  # a user's code may raise anything, and a script ends itself
-        raise raised(f"importing '{module_name}' for {option}", error) from error
-    found: Callable[..., Any] | None = getattr(module, name, None)
-    if not callable(found):
-        raise UsageError(f"'{module_name}' has no {named.kind} '{name}': {option} wants module:{named.kind}.")
-    return found
+        raise UsageError(
+            f"Cannot import '{module_name}' for {option} ({error}). {capitalize_first(spec.instead)}"
+        ) from error
+    except (Exception, SystemExit) as error:  # user code may raise anything, and a script may call sys.exit
+        raise raised(f"Importing '{module_name}' for {option}", error) from error
+    target: Callable[..., Any] | None = getattr(module, name, None)
+    if not callable(target):
+        raise UsageError(
+            f"Module '{module_name}' has no {spec.kind} '{name}'. Give {option} in the form module:{spec.kind}."
+        )
+    return target
 
 
 def is_path(text: str) -> bool:
-    """Whether `text` could be a Python path, module:name."""
+    """Return whether `text` has the form of an import path, module:name."""
     module, _, name = text.partition(":")
     return bool(module) and name.partition(".")[0].isidentifier()
 
 
-def raised(what: str, error: Exception | SystemExit) -> UsageError:
-    """The sentence for an exception that a user's own code has raised, with its last line if it has any."""
+def raised(subject: str, error: Exception | SystemExit) -> UsageError:
+    """Return a `UsageError` that reports an exception from user code, with the file and line if they are known.
+
+    `subject` is the start of the message, and names the call that failed.
+    """
     text = (str(error).strip().splitlines() or ["no message"])[0]
-    own = [frame for frame in traceback.extract_tb(error.__traceback__) if _is_users(frame.filename)]
-    place = f" in {own[-1].filename}, line {own[-1].lineno}: mend it there" if own else ""
-    return UsageError(f"{what} raised {type(error).__name__} ({text}){place}.")
+    user_frames = [frame for frame in traceback.extract_tb(error.__traceback__) if _is_user_code(frame.filename)]
+    location = (
+        f" in {user_frames[-1].filename}, line {user_frames[-1].lineno}. Fix the error there" if user_frames else ""
+    )
+    return UsageError(f"{subject} raised {type(error).__name__} ({text}){location}.")
 
 
-def _is_users(filename: str) -> bool:
-    """Whether it is neither ours, nor of an installed package or of Python itself."""
+def _is_user_code(filename: str) -> bool:
+    """Return whether a file is user code: not part of Anabranch, an installed package or the standard library."""
     path = Path(filename)
     installed = {"site-packages", "dist-packages"} & set(path.parts) or path.is_relative_to(_STANDARD_LIBRARY)
-    return not (installed or filename.startswith("<frozen") or path.is_relative_to(_HERE))
+    return not (installed or filename.startswith("<frozen") or path.is_relative_to(_PACKAGE_DIR))

@@ -1,4 +1,4 @@
-"""Starting the ranks: this process, a simulated world within it, or mpirun; or joining an MPI job that has begun."""
+"""Launching and supervising the ranks of a run, with mpirun or as local processes."""
 
 import contextlib
 import os
@@ -20,23 +20,22 @@ from anabranch.utils.files import choose_mpi_folder
 from anabranch.utils.formatting import quoted
 from anabranch.utils.launch_info import REPORT, on_terminal
 
-# What ranks tell the process that has started them: where the run is, and how it has ended.
-#
-# Both are files in a folder of the run's own, of which `REPORT` names one. On another machine than the launcher's there
-# is no such folder, and ranks speak for themselves.
-
-
-_FOLDER = ".folder"  # of the file beside the report which names the run's folder
+_RUN_DIRECTORY_SUFFIX = (
+    ".folder"  # suffix of the file, next to the exit report, that holds the path of the run directory
+)
 
 
 @dataclass(frozen=True)
 class Report:
-    """How a run has ended.
+    """The outcome of a run, which a rank reports to the launcher process through a file.
+
+    The file is named by the environment variable `REPORT`, and lies in a temporary directory of the launcher. Ranks on
+    other machines cannot reach that directory, and print their message instead.
 
     Attributes:
-        code: with which exit code.
-        sentence: why; nothing of a run that has ended well.
-        lost: who has died, if that has ended it.
+        code: Exit code of the run.
+        message: Error message, or "" if the run succeeded.
+        lost: Description of the failed process, if its death ended the run.
     """
 
     code: int
@@ -44,16 +43,16 @@ class Report:
     lost: str = ""
 
     @classmethod
-    def read(cls, place: Path) -> "Report | None":
-        """That in the file at `place`, if a rank has written it."""
-        if not place.exists():
+    def read(cls, path: Path) -> "Report | None":
+        """Read the report from the file at `path`. Return None if no rank has written one."""
+        if not path.exists():
             return None
-        first, _, sentence = place.read_text(encoding="utf-8").partition("\n")
+        first, _, sentence = path.read_text(encoding="utf-8").partition("\n")
         code, _, lost = first.partition(" ")
         return cls(int(code), sentence, lost) if code else None  # a full file system leaves the file empty
 
     def tell(self) -> None:
-        """Tell the launcher if there is one (the first rank that comes is heard), else whoever reads the errors."""
+        """Write this report for the launcher, unless another rank already has. Without a launcher, print to stderr."""
         if (path := os.environ.get(REPORT)) is not None:
             try:
                 with Path(path).open("x", encoding="utf-8") as file:
@@ -68,38 +67,38 @@ class Report:
 
 
 def tell_folder(path: Path) -> None:
-    """Tell the launcher, if there is one, where the run is, in case nobody is left to do so later."""
+    """Pass the run directory to the launcher, if there is one, so that it knows the path even if all ranks die."""
     report = os.environ.get(REPORT)
     if report is not None:
         with contextlib.suppress(OSError):
-            Path(report).with_suffix(_FOLDER).write_text(str(path), encoding="utf-8")
+            Path(report).with_suffix(_RUN_DIRECTORY_SUFFIX).write_text(str(path), encoding="utf-8")
 
 
-def reported_folder(place: Path) -> str | None:
-    """Where the run is whose report would be at `place`, if its ranks have come so far."""
-    path = place.with_suffix(_FOLDER)
+def reported_folder(report: Path) -> str | None:
+    """Return the run directory that the ranks recorded next to the file `report`, or None if they have not yet."""
+    path = report.with_suffix(_RUN_DIRECTORY_SUFFIX)
     return (path.read_text(encoding="utf-8") or None) if path.exists() else None
 
 
 TERMINAL = "ANABRANCH_TERMINAL"
 """Environment variable, set by the launcher: width in columns of the terminal behind mpirun's pipe."""
 
-REPORT_SECONDS = 0.5  # between two looks whether one has
+POLL_SECONDS = 0.5  # interval between checks for an exit report
 
-ENDING_SECONDS = 15.0  # for mpirun to end after that
+EXIT_TIMEOUT_SECONDS = 15.0  # time that mpirun gets to exit after a rank has written the report
 
-STOPPING = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1)
-NOTHING_KEPT = "stopped at once; nothing was written."
-AT_ONCE = "stopped at once; --resume goes on from the last checkpoint."
+STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1)
+NOTHING_KEPT = "Stopped immediately. Nothing was written."
+AT_ONCE = "Stopped immediately. Use --resume to continue from the last checkpoint."
 
 MPIRUN = "mpirun"
 
-FAULT_TOLERANT = OF_THE_WHEEL = BY_LINES = 5  # versions of Open MPI
+FAULT_TOLERANT_VERSION = WHEEL_VERSION = LINE_BUFFERED_VERSION = 5  # major versions of Open MPI
 
 UNBUFFERED = ("--stream-buffering", "0")
 
-Naming = Callable[[int], str]
-"""The subject of a sentence about a rank."""
+RankDescriber = Callable[[int], str]
+"""A function that describes a rank in messages, for example as "rank 3"."""
 
 
 def run_mpirun(
@@ -108,52 +107,52 @@ def run_mpirun(
     *,
     surviving: bool = False,
     at_once: str = AT_ONCE,
-    naming: Naming = "rank {}".format,
+    naming: RankDescriber = "rank {}".format,
 ) -> int:
-    """Run `python -m anabranch ARGUMENTS` on `ranks` ranks of this machine (or allocation); return the exit code.
+    """Run `python -m anabranch ARGUMENTS` under mpirun on this machine or allocation, and return the exit code.
 
-    With `surviving` MPI is told to go on after the death of a rank. A Ctrl-C reaches the ranks as SIGUSR1, for mpirun
-    would kill them at once; a second one kills them; `at_once` is said where nothing was saved, and `naming` names a
-    rank that mpirun has seen die.
+    The first Ctrl-C reaches the ranks as SIGUSR1, because mpirun would kill them on SIGINT. A second one kills them.
+    Raise `Interrupted` if the ranks are stopped before they can write a checkpoint, and `RunLost` if the death of a
+    rank ends the run.
 
-    Raises:
-        UsageError: no mpirun is found.
-        Interrupted: stopped before the ranks could write a checkpoint.
-        RunLost: a rank has died, and the run with it.
+    With `fault_tolerant`, MPI keeps the other ranks running after one dies. `abort_message` is the message of the
+    `Interrupted` error, and `describe_rank` names a rank whose death mpirun reports.
     """
     mpirun = find_mpirun()
 
-    def command(private: str) -> list[str]:
-        found = mpirun_command(mpirun, ranks, private, surviving=surviving)
-        if surviving and "--with-ft" not in found:
-            print(f"{mpirun} has no fault tolerance (Open MPI 5 has): a rank that dies ends the run", file=sys.stderr)
-        return found
+    def command(temp_dir: str) -> list[str]:
+        argv = mpirun_command(mpirun, ranks, temp_dir, surviving=surviving)
+        if surviving and "--with-ft" not in argv:
+            print(
+                f"{mpirun} does not support fault tolerance, so a failed rank will end the run. Use Open MPI 5.",
+                file=sys.stderr,
+            )
+        return argv
 
-    return _run(command, ranks, arguments, at_once, naming=naming)
+    return _run(command, ranks, arguments, at_once, describe_rank=naming)
 
 
-def run_local(ranks: int, arguments: Sequence[str], *, at_once: str = AT_ONCE) -> int:
-    """As `run_mpirun`, but the ranks are plain processes of this machine, for torch.distributed (`ranks.py`).
+def run_local(ranks: int, arguments: Sequence[str], *, abort_message: str = AT_ONCE) -> int:
+    """Run `python -m anabranch ARGUMENTS` as `ranks` local torch.distributed processes, and return the exit code.
 
-    Raises:
-        Interrupted: stopped before the ranks could write a checkpoint.
-        RunLost: a rank has died, and the run with it.
+    Raise `Interrupted` with `abort_message` if the ranks are stopped before they can write a checkpoint, and `RunLost`
+    if the death of a rank ends the run.
     """
     command = [sys.executable, "-m", "anabranch.utils.ranks", str(ranks)]
-    return _run(lambda _: command, ranks, arguments, at_once, "a rank")
+    return _run(lambda _: command, ranks, arguments, abort_message, "A rank")
 
 
 def _run(
     launcher: Callable[[str], list[str]],
     ranks: int,
     arguments: Sequence[str],
-    at_once: str,
-    failing: str = MPIRUN,
-    naming: Naming = "rank {}".format,
+    abort_message: str,
+    launcher_name: str = MPIRUN,
+    describe_rank: RankDescriber = "rank {}".format,
 ) -> int:
-    """Run Anabranch by the launcher's command, which is given a folder of this run alone; return the exit code."""
-    with tempfile.TemporaryDirectory(prefix="anabranch-", dir=_shared_memory(ranks)) as private:
-        report = Path(private) / "report"
+    """Start the ranks and return the exit code. `launcher` builds its command from the run's temporary directory."""
+    with tempfile.TemporaryDirectory(prefix="anabranch-", dir=_shared_memory(ranks)) as temp_dir:
+        report = Path(temp_dir) / "report"
         environment = os.environ | {
             REPORT: str(report),
             "PYTHONFAULTHANDLER": "1",  # shows where a rank has crashed
@@ -162,65 +161,73 @@ def _run(
         }
         if on_terminal(sys.stdout):
             environment[TERMINAL] = str(shutil.get_terminal_size().columns)
-        command = [*launcher(private), sys.executable, "-m", "anabranch", *arguments]
-        return _reported(report, supervise(command, environment, report, private=private), at_once, failing, naming)
+        command = [*launcher(temp_dir), sys.executable, "-m", "anabranch", *arguments]
+        return _handle_exit(
+            report,
+            supervise(command, environment, report, temp_dir=temp_dir),
+            abort_message,
+            launcher_name,
+            describe_rank,
+        )
 
 
 def find_mpirun() -> str:
-    """The mpirun of the MPI that mpi4py will load: this environment's own if it has one, else the machine's."""
-    own = Path(sys.executable).parent / "mpirun"
-    found = str(own) if own.exists() else shutil.which("mpirun") or shutil.which("mpiexec")
-    if found is None:
-        raise UsageError(
-            "no mpirun found: load your cluster's MPI module, or install one with  pip install 'anabranch[mpi]'."
-        )
-    return found
+    """Return the mpirun that matches mpi4py's MPI library: this Python environment's, or else the one on the PATH."""
+    bundled = Path(sys.executable).parent / "mpirun"
+    path = str(bundled) if bundled.exists() else shutil.which("mpirun") or shutil.which("mpiexec")
+    if path is None:
+        raise UsageError("Cannot find mpirun. Load your cluster's MPI module, or run `pip install 'anabranch[mpi]'`.")
+    return path
 
 
 def has_mpirun() -> bool:
-    """Whether `find_mpirun` finds one."""
+    """Return whether mpirun is installed in this Python environment or on the PATH."""
     try:
         return bool(find_mpirun())
     except UsageError:
         return False
 
 
-def mpirun_command(mpirun: str, ranks: int, private: str, *, surviving: bool = False) -> list[str]:
-    """The command that starts `ranks` ranks; `private` is a folder for the shared memory of this run alone.
+def mpirun_command(mpirun: str, ranks: int, temp_dir: str, *, surviving: bool = False) -> list[str]:
+    """Return the mpirun command that starts `ranks` ranks, with their shared-memory files in `temp_dir`.
 
-    With `surviving` the death of one rank does not end the others, where this MPI has fault tolerance (--with-ft).
+    With `fault_tolerant`, the other ranks keep running after one dies, if this MPI supports it (--with-ft).
     """
-    version = _open_mpi(mpirun)
+    version = _get_open_mpi_version(mpirun)
     command = [mpirun, "-n", str(ranks)]
     if not version:
         return command
     command += ["--oversubscribe", "--bind-to", "none"]
     if os.geteuid() == 0:
         command.append("--allow-run-as-root")
-    if surviving and version >= FAULT_TOLERANT:
+    if surviving and version >= FAULT_TOLERANT_VERSION:
         command += ["--with-ft", "ulfm"]
-    if version >= BY_LINES and on_terminal(sys.stdout) and _said(mpirun, *UNBUFFERED).returncode == 0:
-        command += UNBUFFERED  # it keeps what has no end of a line yet, as a bar that moves has none
-    # Open MPI's handler of crashes needs malloc, and so waits for ever where malloc itself has crashed.
+    if (
+        version >= LINE_BUFFERED_VERSION
+        and on_terminal(sys.stdout)
+        and _query_version(mpirun, *UNBUFFERED).returncode == 0
+    ):
+        command += UNBUFFERED  # mpirun holds back unfinished lines, which would hide progress bars
+    # Open MPI's crash handler calls malloc, so it hangs if the crash happened inside malloc.
     settings = {"mpi_yield_when_idle": "1", "opal_signal": ""}
-    if Path(mpirun).parent == Path(sys.executable).parent and version >= OF_THE_WHEEL:
-        # The wheel knows no fast network, and naming its components cuts the start from 1.3 to 0.3 seconds. A site's
-        # own MPI chooses for itself, and so does an Open MPI 4 (of conda, or Debian's), which ends at the name `sm`.
+    if Path(mpirun).parent == Path(sys.executable).parent and version >= WHEEL_VERSION:
+        # The wheel supports no fast network, and listing its components cuts the startup from 1.3 to 0.3 seconds. A
+        # site's MPI keeps its defaults. So does Open MPI 4 (from conda or Debian), which fails on the name `sm`.
         settings |= {"pml": "ob1", "btl": "self,sm,tcp", "osc": "^ucx"}
-        settings |= {"btl_sm_backing_directory": private, "osc_sm_backing_directory": private}
+        settings |= {"btl_sm_backing_directory": temp_dir, "osc_sm_backing_directory": temp_dir}
     for name, value in settings.items():
         command += ["--mca", name, value]
     return command
 
 
-def _open_mpi(mpirun: str) -> int:
-    """The first number of an Open MPI's version; 0 for another MPI's mpirun."""
-    found = re.search(r"\(Open MPI\) (\d+)", _said(mpirun).stdout)
-    return int(found[1]) if found else 0
+def _get_open_mpi_version(mpirun: str) -> int:
+    """Return the major version of Open MPI, or 0 if `mpirun` belongs to another MPI implementation."""
+    match = re.search(r"\(Open MPI\) (\d+)", _query_version(mpirun).stdout)
+    return int(match[1]) if match else 0
 
 
-def _said(mpirun: str, *options: str) -> subprocess.CompletedProcess[str]:
-    """What mpirun says of its version; it fails where it does not know one of the options."""
+def _query_version(mpirun: str, *options: str) -> subprocess.CompletedProcess[str]:
+    """Run `mpirun OPTIONS --version`. The return code is nonzero if mpirun does not support one of the options."""
     return subprocess.run(
         [mpirun, *options, "--version"],
         capture_output=True,
@@ -232,7 +239,7 @@ def _said(mpirun: str, *options: str) -> subprocess.CompletedProcess[str]:
 
 @dataclass(frozen=True)
 class Ending:
-    """How mpirun ended: its exit code, its framed remarks, and how many signals to stop this process has had."""
+    """The exit code of mpirun, its diagnostic messages, and the number of stop signals that the launcher received."""
 
     code: int
     remarks: str
@@ -243,71 +250,78 @@ def supervise(
     command: Sequence[str],
     environment: Mapping[str, str],
     report: Path,
-    patience: float = ENDING_SECONDS,
-    private: str = "",
+    patience: float = EXIT_TIMEOUT_SECONDS,
+    temp_dir: str = "",
 ) -> Ending:
-    """Run mpirun by `command`, pass on signals and what it says, and wait until it has ended.
+    """Run the mpirun `command` until it exits, forwarding stop signals to it and printing its stderr.
 
-    Once a rank has written `report`, nothing is left to do: an mpirun that then takes more than `patience` seconds
-    hangs (Open MPI 5 with fault tolerance sometimes does, after an abort or a death) and is stopped, with its ranks.
-    So it is if this process is killed; the folder `private` is deleted then.
+    The run is over once a rank has written `report`. If mpirun then takes more than `patience` seconds to exit, it is
+    killed with its ranks: Open MPI 5 with fault tolerance sometimes hangs after an abort or a rank failure. If this
+    process is killed, mpirun is killed too and `temp_dir` is deleted.
     """
     process: subprocess.Popen[bytes] | None = None
     signals = 0
 
-    def pass_on(_number: int, _frame: object) -> None:
+    def forward_signal(_number: int, _frame: object) -> None:
         nonlocal signals
         signals += 1
         if process is not None:
             process.send_signal(signal.SIGUSR1 if signals == 1 else signal.SIGTERM)
 
-    # A terminal that closes must not leave the ranks behind; nohup, which ignores that, must keep them.
-    caught = [number for number in STOPPING if signal.getsignal(number) is not signal.SIG_IGN]
-    before = {number: signal.signal(number, pass_on) for number in caught}
-    remarks: list[str] = []
+    # Closing the terminal must stop the ranks, unless nohup has set SIGHUP to be ignored.
+    caught = [number for number in STOP_SIGNALS if signal.getsignal(number) is not signal.SIG_IGN]
+    previous_handlers = {number: signal.signal(number, forward_signal) for number in caught}
+    diagnostics: list[str] = []
     try:
-        # A session of its own: the terminal's Ctrl-C must reach this process alone, which passes it on.
+        # In a new session, the terminal's Ctrl-C reaches only this process, which forwards it.
         process = subprocess.Popen(command, env=environment, stderr=subprocess.PIPE, start_new_session=True)
-        if signals:  # before there was an mpirun to hear them, or anything to save
+        if signals:  # a signal arrived before mpirun started, so there is nothing to save
             process.terminate()
-        reader = threading.Thread(target=_pass_stderr, args=(process.stderr, remarks), daemon=True)
+        reader = threading.Thread(target=_forward_stderr, args=(process.stderr, diagnostics), daemon=True)
         reader.start()
-        with _guarded(process, private):
-            tolerant = int(command[command.index("-n") + 1]) if "--with-ft" in command else 0
-            code = _wait(process, report, patience, tolerant)
+        with _guarding(process, temp_dir):
+            tolerant_ranks = int(command[command.index("-n") + 1]) if "--with-ft" in command else 0
+            code = _wait(process, report, patience, tolerant_ranks)
         reader.join(patience)  # ranks that outlive their mpirun would hold its pipe open
     finally:
-        for number, handler in before.items():
+        for number, handler in previous_handlers.items():
             signal.signal(number, handler)
         if process is not None and process.stderr is not None:
             process.stderr.close()
-    return Ending(code, "".join(remarks), signals)
+    return Ending(code, "".join(diagnostics), signals)
 
 
 @contextmanager
-def _guarded(launcher: subprocess.Popen[bytes], private: str) -> Iterator[None]:
-    """Have a shell end `launcher` and clean up if this process is killed, which closes the pipe that it reads."""
+def _guarding(launcher: subprocess.Popen[bytes], temp_dir: str) -> Iterator[None]:
+    """Start a guard shell that kills `launcher` and deletes `temp_dir` if this process dies inside the block.
+
+    The shell detects the death because its input pipe closes.
+    """
     script = 'read _ || { kill -TERM "$1"; sleep 5; kill -KILL "-$1"; rm -rf -- "$2"; }'
-    command, nowhere = ["/bin/sh", "-c", script, "sh", str(launcher.pid), private], subprocess.DEVNULL
-    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=nowhere, stderr=nowhere, start_new_session=True) as sh:
+    command, devnull = ["/bin/sh", "-c", script, "sh", str(launcher.pid), temp_dir], subprocess.DEVNULL
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=devnull, stderr=devnull, start_new_session=True) as sh:
         yield
         sh.communicate(b"\n")
 
 
-def _wait(process: subprocess.Popen[bytes], report: Path, patience: float, tolerant: int = 0) -> int:
-    """The exit code. So many fault `tolerant` ranks would wait for ever for one that dies while MPI starts."""
+def _wait(process: subprocess.Popen[bytes], report: Path, patience: float, tolerant_ranks: int = 0) -> int:
+    """Wait for mpirun to exit, killing it if it hangs, and return its exit code.
+
+    `tolerant_ranks` is the number of ranks if fault tolerance is on, and otherwise 0. Such ranks would wait forever for
+    a rank that dies during MPI startup, so the job is terminated in that case.
+    """
     seen = set[str]()
     while not report.exists():
-        if tolerant and reported_folder(report) is None:
-            seen |= (living := _ranks_of(process.pid))
-            if len(living) < len(seen) == tolerant and not report.exists():
+        if tolerant_ranks and reported_folder(report) is None:
+            seen |= (running := _find_rank_pids(process.pid))
+            if len(running) < len(seen) == tolerant_ranks and not report.exists():
                 process.terminate()
                 with suppress(subprocess.TimeoutExpired):
                     process.wait(patience)
                 process.kill()
                 return process.wait() or 1
         try:
-            return process.wait(REPORT_SECONDS)
+            return process.wait(POLL_SECONDS)
         except subprocess.TimeoutExpired:
             pass
     for number in (signal.SIGTERM, signal.SIGKILL):
@@ -318,54 +332,59 @@ def _wait(process: subprocess.Popen[bytes], report: Path, patience: float, toler
     return process.wait()
 
 
-def _ranks_of(mpirun: int) -> set[str]:
-    """Its processes on this machine."""
-    found = set()
+def _find_rank_pids(mpirun: int) -> set[str]:
+    """Return the process ids of the ranks that the process `mpirun` has started on this machine."""
+    pids = set()
     for process in Path("/proc").glob("[0-9]*"):
         with suppress(OSError):
             parent = (process / "stat").read_bytes().rpartition(b")")[2].split()[1:2]
             if parent == [b"%d" % mpirun] and b"\0-m\0anabranch\0" in (process / "cmdline").read_bytes():
-                found.add(process.name)
-    return found
+                pids.add(process.name)
+    return pids
 
 
-def _pass_stderr(stream: IO[bytes] | None, remarks: list[str]) -> None:
-    """Pass on what the ranks say; keep mpirun's framed remarks about a rank that failed: that rank has said why."""
+def _forward_stderr(stream: IO[bytes] | None, diagnostics: list[str]) -> None:
+    """Forward the ranks' stderr, and collect mpirun's own messages, which are framed by dashes, in `diagnostics`.
+
+    Those messages are redundant if the failed rank has reported its error.
+    """
     framed = False
     for line in stream or ():
-        text = line.decode(errors="replace").replace("\0", "")  # mpirun ends its remarks with one
+        text = line.decode(errors="replace").replace("\0", "")  # mpirun ends its messages with a NUL
         framed ^= (frame := text.startswith("-" * 20))
         if framed or frame:
-            remarks.append(text)
+            diagnostics.append(text)
         elif text:
             sys.stderr.write(text)
             sys.stderr.flush()
 
 
-def _reported(place: Path, ending: Ending, at_once: str, failing: str, naming: Naming) -> int:
-    """The exit code, after the sentence of the rank that failed, if one did."""
-    report, folder = Report.read(place), reported_folder(place)
-    if report and report.lost and not ending.signals:  # a run that was asked to stop must not be started again
+def _handle_exit(
+    report_path: Path, result: Ending, abort_message: str, launcher_name: str, describe_rank: RankDescriber
+) -> int:
+    """Return the exit code of a finished run and print its error message. Raise if it was aborted or lost a rank."""
+    report, folder = Report.read(report_path), reported_folder(report_path)
+    if report and report.lost and not result.signals:  # a run that was asked to stop must not be restarted
         raise RunLost(report.lost, report.sentence.removeprefix("anabranch: "), folder)
     if report:
         if report.sentence:
             print(report.sentence, file=sys.stderr)
         return report.code
-    if ending.code and ending.signals:
-        raise Interrupted(signal.SIGINT, at_once)
-    if ending.code:
-        sys.stderr.write(ending.remarks)
-        more = f"  anabranch train --resume {quoted(Path(folder))}" if folder else " --resume."
-        look = "see mpirun's remarks above, then " if failing == MPIRUN else ""
-        dead = re.search(r"process rank (\d+) .*exited\s+on\s+signal", ending.remarks, re.DOTALL)
-        who = naming(int(dead[1])) if dead else "a rank"
+    if result.code and result.signals:
+        raise Interrupted(signal.SIGINT, abort_message)
+    if result.code:
+        sys.stderr.write(result.remarks)
+        resume = f"`anabranch train --resume {quoted(Path(folder))}`" if folder else "--resume"
+        hint = " See mpirun's messages above." if launcher_name == MPIRUN else ""
+        dead = re.search(r"process rank (\d+) .*exited\s+on\s+signal", result.remarks, re.DOTALL)
+        who = describe_rank(int(dead[1])) if dead else "a rank"
         cause = (
-            f"{who} is lost, and could not say why"
+            f"Lost contact with {who}, which reported no error."
             if dead
-            else f"{failing} ended with exit code {ending.code}, and no rank could say why"
+            else f"{launcher_name} exited with code {result.code}, and no rank reported an error."
         )
-        sentence = f"{cause} (one that was killed, by somebody or for want of memory, cannot): {look}go on with{more}"
-        raise RunLost(who, sentence, folder)
+        message = f"{cause} A process may have been killed or run out of memory.{hint} Continue with {resume}."
+        raise RunLost(who, message, folder)
     return 0
 
 

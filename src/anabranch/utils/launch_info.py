@@ -1,4 +1,4 @@
-"""Who started this process: mpirun, srun, torchrun, or nobody; its rank, and the MPI library that it has loaded."""
+"""Detection of the launcher (mpirun, srun, torchrun or none), this process's rank and the loaded MPI library."""
 
 import ctypes
 import os
@@ -14,152 +14,165 @@ from typing import IO, NamedTuple
 from anabranch.errors import UsageError, flag
 
 REPORT = "ANABRANCH_REPORT"
-"""Environment variable, set by the launcher: where the first rank that fails writes its sentence."""
+"""Environment variable, set by Anabranch's launcher: path of the file in which a rank reports the run's outcome."""
 
 STORE = "ANABRANCH_STORE"
-"""Environment variable, set by the launcher of `--world torch`: the file by which its ranks find each other."""
+"""Environment variable, set by the launcher of `--backend torch`: path of the ranks' rendezvous file."""
 
-_PAIRS = (  # rank and size; the innermost launcher first, for what it starts inherits the variables of those around it
+# Variables with the rank and the world size. Inner launchers come first, because their processes also inherit the
+# variables of outer launchers.
+_RANK_AND_SIZE_VARIABLES = (
     ("OMPI_COMM_WORLD_RANK", "OMPI_COMM_WORLD_SIZE"),
-    ("PMI_RANK", "MPI_LOCALNRANKS"),  # Hydra's, of MPICH and Intel MPI
+    ("PMI_RANK", "MPI_LOCALNRANKS"),  # Hydra, the launcher of MPICH and Intel MPI
     ("SLURM_PROCID", "SLURM_STEP_NUM_TASKS"),
     ("PMI_RANK", "PMI_SIZE"),
 )
-_UNCOUNTED = ("PMIX_RANK", "PALS_RANKID", "ALPS_APP_PE")  # ranks without a size; the last two are Cray's launchers'
-_SPECIAL_STEPS = 0xFFFFFFF0  # from here on Slurm numbers what are no steps of srun: the batch script, salloc's shell
+_RANK_ONLY_VARIABLES = (
+    "PMIX_RANK",
+    "PALS_RANKID",
+    "ALPS_APP_PE",
+)  # launchers that set no size; the last two are Cray's
+_SPECIAL_STEPS = 0xFFFFFFF0  # Slurm step ids from here up are not srun steps, but the batch script or salloc's shell
 
-# Likewise, of the rank on its machine, and of how many are there.
-_LOCAL = ("OMPI_COMM_WORLD_LOCAL_RANK", "MPI_LOCALRANKID", "PALS_LOCAL_RANKID", "SLURM_LOCALID")
-_LOCAL_SIZES = ("LOCAL_WORLD_SIZE", "OMPI_COMM_WORLD_LOCAL_SIZE", "MPI_LOCALNRANKS", "PALS_LOCAL_SIZE")
+# Variables with the local rank and with the number of local ranks, inner launchers first.
+_LOCAL_RANK_VARIABLES = ("OMPI_COMM_WORLD_LOCAL_RANK", "MPI_LOCALRANKID", "PALS_LOCAL_RANKID", "SLURM_LOCALID")
+_LOCAL_SIZE_VARIABLES = ("LOCAL_WORLD_SIZE", "OMPI_COMM_WORLD_LOCAL_SIZE", "MPI_LOCALNRANKS", "PALS_LOCAL_SIZE")
 
 IN_ONE_PROCESS = ("single", "simulated")
-"""The worlds that join nobody."""
+"""The backends that run in one process and never join other processes."""
 
-_ALONE = ContextVar("alone", default=False)
+_STANDALONE = ContextVar("alone", default=False)
 
 
-class _Place(NamedTuple):
+class _RankAndSize(NamedTuple):
     rank: int
     size: int
 
 
 @contextmanager
 def on_its_own(alone: bool = True) -> Iterator[None]:
-    """Have this process be nobody's rank for a while, if it is to be `alone`: each task is a run of its own."""
-    token = _ALONE.set(alone)
+    """Ignore the launcher inside the block if `alone` is true, so that each launched process is a separate run."""
+    token = _STANDALONE.set(alone)
     try:
         yield
     finally:
-        _ALONE.reset(token)
+        _STANDALONE.reset(token)
 
 
 def started_ranks(environment: Mapping[str, str] = os.environ) -> int:
-    """How many ranks of MPI mpirun or srun has started; 0 without one, for a process alone, and under torchrun.
+    """Return the number of MPI ranks that mpirun or srun started, or 0 if this is not a multi-process MPI job.
 
-    One task is no MPI job: Slurm's plug-ins mark a shell or a notebook in a step like a rank. 1 is a launcher that
-    does not say how many there are.
+    The result is 0 under torchrun. It is also 0 for a single task, because Slurm's plugins set rank variables even for
+    a shell or a notebook. It is 1 if the launcher does not report the number of ranks.
     """
-    place = _place(environment)
-    if _ALONE.get() or torch_ranks(environment):
+    position = _read_rank_and_size(environment)
+    if _STANDALONE.get() or torch_ranks(environment):
         return 0
-    if place is None:
-        return int(_first(environment, _UNCOUNTED) is not None)
-    return place.size if place.size > 1 else 0
+    if position is None:
+        return int(_read_first_int(environment, _RANK_ONLY_VARIABLES) is not None)
+    return position.size if position.size > 1 else 0
 
 
 def own_rank(environment: Mapping[str, str] = os.environ) -> int:
-    """This process's rank among those that mpirun, srun or torchrun has started; 0 without one."""
-    if _ALONE.get():
+    """Return this process's rank under mpirun, srun or torchrun, or 0 without a launcher."""
+    if _STANDALONE.get():
         return 0
     if group_ranks():
         return int(sys.modules["torch.distributed"].get_rank())
     if torch_ranks(environment):
-        return _number(environment, "RANK") or 0
-    place = _place(environment)
-    return place.rank if place else _first(environment, _UNCOUNTED) or 0
+        return _read_int(environment, "RANK") or 0
+    position = _read_rank_and_size(environment)
+    return position.rank if position else _read_first_int(environment, _RANK_ONLY_VARIABLES) or 0
 
 
-@on_its_own(False)  # tasks that train alone must not all take the first GPU
+@on_its_own(False)  # processes that train separately must not all take the first GPU
 def local_rank(environment: Mapping[str, str] = os.environ) -> int:
-    """As `own_rank`, but among those on this machine."""
+    """Return this process's rank among the launched processes on this machine, or 0 without a launcher."""
     if torch_ranks(environment) or (group_ranks() and "LOCAL_RANK" in environment):
-        return _number(environment, "LOCAL_RANK") or 0
+        return _read_int(environment, "LOCAL_RANK") or 0
     if started_ranks(environment):
-        return _first(environment, _LOCAL) or 0
+        return _read_first_int(environment, _LOCAL_RANK_VARIABLES) or 0
     return own_rank(environment) if group_ranks() else 0
 
 
 def local_ranks(environment: Mapping[str, str] = os.environ) -> int:
-    """How many processes the launcher has started on this machine; 1 without one."""
-    place = _place(environment)
-    spread = -(-place.size // (_number(environment, "SLURM_STEP_NUM_NODES") or 1)) if place else 1
-    return _first(environment, _LOCAL_SIZES) or spread or 1
+    """Return the number of processes that the launcher started on this machine, or 1 without a launcher."""
+    position = _read_rank_and_size(environment)
+    per_node = -(-position.size // (_read_int(environment, "SLURM_STEP_NUM_NODES") or 1)) if position else 1
+    return _read_first_int(environment, _LOCAL_SIZE_VARIABLES) or per_node or 1
 
 
 def group_ranks() -> int:
-    """How many processes the program's own group of torch.distributed has; 0 without one, and for one alone."""
+    """Return the size of the default torch.distributed process group, or 0 if there is none or it has one rank."""
     distributed = sys.modules.get("torch.distributed")
-    if _ALONE.get() or distributed is None or not (distributed.is_available() and distributed.is_initialized()):
+    if _STANDALONE.get() or distributed is None or not (distributed.is_available() and distributed.is_initialized()):
         return 0
     size = int(distributed.get_world_size())
     return size if size > 1 else 0
 
 
 def announced_ranks(environment: Mapping[str, str] = os.environ) -> int:
-    """How many processes `init_process_group` would find by the variables that Kubeflow and others set; or 0."""
-    size = _number(environment, "WORLD_SIZE") or 0
+    """Return WORLD_SIZE if the environment sets up a multi-process `init_process_group`, as Kubeflow does; else 0."""
+    size = _read_int(environment, "WORLD_SIZE") or 0
     return size if size > 1 and {"RANK", "MASTER_ADDR", "MASTER_PORT"} <= environment.keys() else 0
 
 
 def in_pool() -> bool:
-    """Whether MPI's ranks are a pool of mpi4py.futures or dask-mpi, whose master never makes a worker's calls."""
+    """Return whether the MPI ranks form an mpi4py.futures or dask-mpi pool.
+
+    The master of such a pool does not run the workers' code, so it would never join their collectives.
+    """
     callers = (frame.f_globals.get("__package__") for frame, _ in traceback.walk_stack(sys._getframe()))
     return "dask_mpi" in sys.modules or "mpi4py.futures" in callers
 
 
 def idle_tasks(environment: Mapping[str, str] = os.environ) -> int:
-    """How many tasks the job of Slurm has whose script, or shell, has started this process without srun; else 0."""
-    tasks = _first(environment, ("SLURM_NTASKS", "SLURM_NPROCS")) or 0
-    return tasks if tasks > 1 and _place(environment) is None and not launched(environment) else 0
+    """Return the task count of a multi-task Slurm job if this process was started in it without srun; else 0."""
+    tasks = _read_first_int(environment, ("SLURM_NTASKS", "SLURM_NPROCS")) or 0
+    return tasks if tasks > 1 and _read_rank_and_size(environment) is None and not launched(environment) else 0
 
 
 def restarted(environment: Mapping[str, str] = os.environ) -> bool:
-    """Whether torchrun, or Slurm by a requeue, has started the same command before."""
-    return any(_number(environment, name) for name in ("TORCHELASTIC_RESTART_COUNT", "SLURM_RESTART_COUNT"))
+    """Return whether torchrun has restarted this command, or Slurm has requeued its job."""
+    return any(_read_int(environment, name) for name in ("TORCHELASTIC_RESTART_COUNT", "SLURM_RESTART_COUNT"))
 
 
 def may_be_restarted(environment: Mapping[str, str] = os.environ) -> bool:
-    """As `restarted`, or nobody knows: each machine's torchrun counts only the restarts for its own ranks' failures."""
+    """Return whether torchrun or Slurm has, or may have, restarted this command.
+
+    A restart cannot be ruled out in a multi-node job that allows restarts, because each node's torchrun counts only the
+    restarts that its own ranks caused.
+    """
     return restarted(environment) or (
-        not on_one_machine(environment) and bool(_number(environment, "TORCHELASTIC_MAX_RESTARTS"))
+        not on_one_machine(environment) and bool(_read_int(environment, "TORCHELASTIC_MAX_RESTARTS"))
     )
 
 
 def torch_ranks(environment: Mapping[str, str] = os.environ) -> int:
-    """How many processes torchrun, or the launcher of `--world torch`, has started; 0 without one, and for one alone.
+    """Return the number of processes that torchrun or `--backend torch` started, or 0 if there are fewer than two.
 
-    WORLD_SIZE means nothing by itself: others than torchrun set it, too.
+    WORLD_SIZE alone is not evidence of torchrun, because other tools set it too.
     """
     marked = STORE in environment or "TORCHELASTIC_RUN_ID" in environment
-    processes = _number(environment, "WORLD_SIZE") or 0
-    return processes if marked and processes > 1 and not _ALONE.get() else 0
+    processes = _read_int(environment, "WORLD_SIZE") or 0
+    return processes if marked and processes > 1 and not _STANDALONE.get() else 0
 
 
 def on_one_machine(environment: Mapping[str, str] = os.environ) -> bool:
-    """Whether all processes that torchrun has started are on this machine."""
+    """Return whether all processes that torchrun started are on this machine."""
     return environment.get("LOCAL_WORLD_SIZE") == environment.get("WORLD_SIZE")
 
 
 def joinable_ranks(environment: Mapping[str, str] = os.environ) -> int:
-    """How many ranks MPI has if this process joins it: as `started_ranks`, but 1 for a process alone."""
-    return started_ranks(environment) or int(_place(environment) is not None)
+    """Return the MPI world size that the launcher set up: 1 for a single task or an unknown size, 0 without one."""
+    return started_ranks(environment) or int(_read_rank_and_size(environment) is not None)
 
 
 def leave_step(environment: MutableMapping[str, str] = os.environ) -> None:
-    """Forget the marks that Slurm's MPI plug-ins put on a task that is alone.
+    """Remove the PMI variables that Slurm's MPI plugins set for a single-task step.
 
-    With them MPI would join the step: an mpirun could not start ranks of its own, and Slurm would end the shell, or the
-    notebook, once a program ends without MPI's leave.
+    With these variables, MPI would join the Slurm step. Then mpirun could not start its own ranks, and Slurm would kill
+    the shell or notebook as soon as a program exits without finalizing MPI.
     """
     in_step = "SLURM_STEP_NUM_TASKS" in environment and "OMPI_COMM_WORLD_SIZE" not in environment
     if in_step and not started_ranks(environment):
@@ -168,75 +181,78 @@ def leave_step(environment: MutableMapping[str, str] = os.environ) -> None:
 
 
 def launched(environment: Mapping[str, str] = os.environ) -> bool:
-    """Whether a command of ours has started this process as one of its ranks."""
+    """Return whether Anabranch's own launcher started this process as one of its ranks."""
     return REPORT in environment
 
 
 def on_terminal(stream: IO[str], environment: Mapping[str, str] = os.environ) -> bool:
-    """Whether a person watches `stream`: mpirun gives its ranks a terminal of its own making, even for a file."""
+    """Return whether `stream` is a real terminal, rather than a file or a pseudo-terminal that mpirun created."""
     return stream.isatty() and "OMPI_COMM_WORLD_SIZE" not in environment
 
 
 def killed_by(environment: Mapping[str, str] = os.environ) -> str:
-    """The launcher that kills this process soon after a Ctrl-C: a person's own mpirun, or srun; nothing without one.
+    """Return the launcher that would kill this process soon after a Ctrl-C: "mpirun", "srun", or "" if none would.
 
-    Open MPI's kills its ranks within two seconds, at a SIGTERM, too; the one that our launcher starts never has either.
-    srun kills them at once, unless it gave them a terminal (--pty), which passes the Ctrl-C on.
+    Open MPI's mpirun kills its ranks within two seconds of SIGINT or SIGTERM. An mpirun that Anabranch started is
+    shielded from both. srun kills its tasks immediately, unless --pty gave them a terminal that forwards the Ctrl-C.
     """
     if "OMPI_COMM_WORLD_SIZE" in environment:
         return "" if launched(environment) else "mpirun"
-    return "srun" if _is_task(environment) and not os.isatty(0) else ""
+    return "srun" if _is_slurm_task(environment) and not os.isatty(0) else ""
 
 
-def refuse_torchrun(again: str, environment: Mapping[str, str] = os.environ) -> None:
-    """Refuse to look for MPI among several processes of torchrun; `again` is the command that mpirun is to start."""
+def refuse_torchrun(command: str, environment: Mapping[str, str] = os.environ) -> None:
+    """Raise `UsageError` if torchrun started several processes, which cannot use MPI.
+
+    The message suggests running `command` under mpirun instead.
+    """
     if processes := torch_ranks(environment):
         raise UsageError(
-            f"torchrun has started {processes} processes, which are no ranks of MPI: start them by  "
-            f"mpirun -n {processes} {again}  or use {flag('world')} torch."
+            f"torchrun started {processes} processes, but the MPI backend needs an MPI launcher. Run "
+            f"`mpirun -n {processes} {command}`, or use {flag('world')} torch."
         )
 
 
-def _place(environment: Mapping[str, str]) -> _Place | None:
-    """Among the ranks of the innermost launcher that tells how many it has started."""
-    step = _number(environment, "SLURM_STEPID")
+def _read_rank_and_size(environment: Mapping[str, str]) -> _RankAndSize | None:
+    """Return the rank and world size set by the innermost launcher that reports both, or None if there is none."""
+    step = _read_int(environment, "SLURM_STEPID")
     older = [("SLURM_PROCID", "SLURM_NPROCS")] if step is not None and step < _SPECIAL_STEPS else []
-    for rank, size in (*_PAIRS, *older):
-        if (count := _number(environment, size)) is None or rank not in environment:
+    for rank, size in (*_RANK_AND_SIZE_VARIABLES, *older):
+        if (count := _read_int(environment, size)) is None or rank not in environment:
             continue
-        if size == "MPI_LOCALNRANKS":  # of this machine alone
-            count = max(count, _number(environment, "PMI_SIZE") or 0)
-        if rank == "SLURM_PROCID" and _typed(environment):
-            return _Place(0, 1)
-        return _Place(_number(environment, rank) or 0, count)
+        if size == "MPI_LOCALNRANKS":  # counts only the ranks on this machine
+            count = max(count, _read_int(environment, "PMI_SIZE") or 0)
+        if rank == "SLURM_PROCID" and _is_interactive_command(environment):
+            return _RankAndSize(0, 1)
+        return _RankAndSize(_read_int(environment, rank) or 0, count)
     return None
 
 
-def _typed(environment: Mapping[str, str]) -> bool:
-    """Whether this command was typed in a shell that `srun --pty` opened: there the step's other tasks are gone.
+def _is_interactive_command(environment: Mapping[str, str]) -> bool:
+    """Return whether this command was typed in an `srun --pty` shell, where the step's other tasks have exited.
 
-    A shell with a prompt gives each command a process group of its own; a program that is itself the task, or that a
-    script runs, is in the task's.
+    An interactive shell gives each command its own process group. A program that is itself the Slurm task, or that the
+    task's script runs, stays in the task's process group.
     """
-    return "SLURM_PTY_PORT" in environment and environment["SLURM_PROCID"] == "0" and not _is_task(environment)
+    return "SLURM_PTY_PORT" in environment and environment["SLURM_PROCID"] == "0" and not _is_slurm_task(environment)
 
 
-def _is_task(environment: Mapping[str, str]) -> bool:
-    """Whether this is the first task of a step on its node, or a part of its script."""
-    return "SLURM_STEP_ID" in environment and _number(environment, "SLURM_TASK_PID") == os.getpgrp()
+def _is_slurm_task(environment: Mapping[str, str]) -> bool:
+    """Return whether this process is a Slurm step's first task on its node, or was started by that task's script."""
+    return "SLURM_STEP_ID" in environment and _read_int(environment, "SLURM_TASK_PID") == os.getpgrp()
 
 
-def _first(environment: Mapping[str, str], names: Sequence[str]) -> int | None:
-    return next((found for name in names if (found := _number(environment, name)) is not None), None)
+def _read_first_int(environment: Mapping[str, str], names: Sequence[str]) -> int | None:
+    return next((value for name in names if (value := _read_int(environment, name)) is not None), None)
 
 
-def _number(environment: Mapping[str, str], name: str) -> int | None:
+def _read_int(environment: Mapping[str, str], name: str) -> int | None:
     text = environment.get(name, "")
     return int(text) if text.isascii() and text.isdigit() else None
 
 
 def mpi_library() -> str:
-    """Its file; empty where none is loaded, or where it cannot be told."""
+    """Return the path of the MPI library that this process has loaded, or "" if there is none or it is unknown."""
     try:
         lines = Path("/proc/self/maps").read_text(encoding="utf-8").splitlines()
     except OSError:  # not Linux
@@ -247,9 +263,10 @@ def mpi_library() -> str:
 
 @cache
 def is_cuda_aware() -> bool:
-    """Whether MPI, which must have been started, reads and writes a GPU's memory by itself.
+    """Return whether the MPI library can read and write GPU memory directly. MPI must be initialized.
 
-    Open MPI says so by an extension, which others have taken over; whoever lacks it is not asked to.
+    This calls Open MPI's extension `MPIX_Query_cuda_support`, which other libraries have adopted. A library without it
+    is treated as not CUDA-aware.
     ANABRANCH_CUDA_AWARE_MPI=0 overrides the answer, so that all messages are staged through host memory.
     """
     if os.environ.get("ANABRANCH_CUDA_AWARE_MPI") == "0":

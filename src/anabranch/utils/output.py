@@ -1,4 +1,4 @@
-"""Standard output. It may end before the program does: a pipe whose reader has gone, a full disk, none at all."""
+"""Printing that tolerates a broken pipe, a full disk or a missing standard output."""
 
 import contextlib
 import os
@@ -14,42 +14,42 @@ if TYPE_CHECKING:
 
 
 def silence_stdout() -> None:
-    """Send all that is still said to nowhere, so that nothing fails for it, not even at the program's end."""
-    with contextlib.suppress(OSError, ValueError, AttributeError):  # it may be closed, or no file at all
+    """Redirect standard output to the null device, so that later writes and the flush at exit cannot fail."""
+    with contextlib.suppress(OSError, ValueError, AttributeError):  # stdout may be closed, or not a real file
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
 
 def spell_strange_letters() -> None:
-    """Have standard output show letters that its encoding lacks as Python's escapes: no name may end a command."""
+    """Make standard output escape characters that its encoding lacks, instead of raising an error."""
     if isinstance(sys.stdout, TextIOWrapper) and sys.stdout.errors == "strict":
         sys.stdout.reconfigure(errors="backslashreplace")
 
 
 def say(console: "Console", text: str) -> None:
-    """Print `text` as one line: not wrapped, and with nothing in it that acts on rich or on the terminal."""
-    from rich.text import Text  # here: errors are said without it
+    """Print `text` as one unwrapped line, without interpreting rich markup or terminal control characters."""
+    from rich.text import Text  # imported lazily, because error reporting does not need rich
 
     console.print(Text(visible(text)), soft_wrap=True)
 
 
 class SafeStream:
-    """A stream for the course of a run, which goes on when nobody can read of it any more."""
+    """A wrapper of standard output that discards text after a write error, so that the run can continue."""
 
     def __init__(self, stream: TextIO) -> None:
         self._stream = stream
 
     def write(self, text: str) -> int:
-        """As the stream's, while it lasts."""
+        """Write `text`, escaping unencodable characters. After an `OSError`, discard all further output."""
         try:
             return self._stream.write(text)
-        except UnicodeEncodeError as error:  # in a program's own output, whose manner is not ours to change
+        except UnicodeEncodeError as error:  # the stream belongs to the user's program, so do not reconfigure it
             return self._stream.write(text.encode(error.encoding, "backslashreplace").decode(error.encoding))
         except OSError:
             silence_stdout()
             return len(text)
 
     def flush(self) -> None:
-        """As the stream's, while it lasts."""
+        """Flush the stream. After an `OSError`, discard all further output."""
         try:
             self._stream.flush()
         except OSError:
@@ -60,13 +60,13 @@ class SafeStream:
 
 
 def safe_stdout() -> TextIO:
-    """Standard output, or, where it was closed, nowhere."""
+    """Return standard output wrapped in a `SafeStream`, or the null device if there is no standard output."""
     if sys.stdout is None:
         return Path(os.devnull).open("w", encoding="utf-8")
     return cast(TextIO, SafeStream(sys.stdout))
 
 
 def print_line(text: str) -> None:
-    """Print `text` at once, with control characters escaped. A closed or full standard output is not an error."""
+    """Print and flush `text`, with control characters escaped. A closed or full standard output is not an error."""
     if sys.stdout is not None:
         print(visible(text), file=safe_stdout(), flush=True)

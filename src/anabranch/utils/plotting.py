@@ -23,11 +23,11 @@ if TYPE_CHECKING:
     from matplotlib.axis import Axis as MatplotlibAxis
     from matplotlib.figure import Figure
 
-# Okabe and Ito, "Color Universal Design", 2008: colour-blind readers can tell these apart.
+# Okabe and Ito, "Color Universal Design", 2008: color-blind readers can tell these apart.
 BLUE, VERMILLION, YELLOW, GREEN = "#0072B2", "#D55E00", "#F0E442", "#009E73"
-COLOURS = (BLUE, VERMILLION, GREEN, "#CC79A7", "#E69F00", "#56B4E9", "#000000")
+COLORS = (BLUE, VERMILLION, GREEN, "#CC79A7", "#E69F00", "#56B4E9", "#000000")
 MARKERS = "osD^vP*"
-REFERENCE_COLOUR = "#777777"
+REFERENCE_COLOR = "#777777"
 REFERENCE_DASHES = ("--", ":", "-.", (0, (1, 3)))
 REFERENCE_MARKERS = "x+1|"
 STYLE = {
@@ -90,16 +90,16 @@ def wrap_text(text: str) -> str:
     return textwrap.fill(visible(text), LINE_WIDTH)
 
 
-def draw_chart(axes: Axes, chart: ChartSpec, bar_colours: Mapping[str, str] | None = None) -> None:
-    """Draw a chart. `bar_colours` replaces the default colours of bars, by series name."""
+def draw_chart(axes: Axes, chart: ChartSpec, bar_colors: Mapping[str, str] | None = None) -> None:
+    """Draw `chart` on `axes`. `bar_colors` overrides the default bar colors, by series name."""
     axes.set_xlabel(chart.x.title)
     axes.set_ylabel(chart.y.title)
     if chart.kind == "lines":
         _draw_lines(axes, chart)
     else:
-        _draw_bars(axes, chart, bar_colours or {})
+        _draw_bars(axes, chart, bar_colors or {})
     if not chart.values:
-        axes.text(0.5, 0.5, "not known", transform=axes.transAxes, ha="center")
+        axes.text(0.5, 0.5, "No data", transform=axes.transAxes, ha="center")
         axes.set_yticks([])
     elif chart.y.log and min(chart.values) > 0:
         axes.set_yscale("log")
@@ -116,16 +116,16 @@ def draw_chart(axes: Axes, chart: ChartSpec, bar_colours: Mapping[str, str] | No
 
 
 def _draw_lines(axes: Axes, chart: ChartSpec) -> None:
-    styles = cycle(zip(COLOURS, MARKERS, strict=True))
+    styles = cycle(zip(COLORS, MARKERS, strict=True))
     reference_styles = cycle(zip(REFERENCE_DASHES, REFERENCE_MARKERS, strict=True))
     for series in chart.series:
         style: dict[str, Any]
         if series.reference:
             dashes, marker = next(reference_styles)
-            style = {"color": REFERENCE_COLOUR, "linestyle": dashes}
+            style = {"color": REFERENCE_COLOR, "linestyle": dashes}
         else:
-            colour, marker = next(styles)
-            style = {"color": colour}
+            color, marker = next(styles)
+            style = {"color": color}
         style["marker"] = marker if series.markers else ""
         values = [math.nan if value is None else value for value in series.y]
         if any(series.spread):
@@ -148,17 +148,17 @@ def _draw_lines(axes: Axes, chart: ChartSpec) -> None:
         axes.legend(fontsize="small", frameon=True, framealpha=0.8, edgecolor="none")  # a curve may pass behind it
 
 
-def _draw_bars(axes: Axes, chart: ChartSpec, colours: Mapping[str, str]) -> None:
+def _draw_bars(axes: Axes, chart: ChartSpec, colors: Mapping[str, str]) -> None:
     categories = [str(category) for category in chart.series[0].x]
     stacked = chart.kind == "stacked bars"
     width = BAR_WIDTH if stacked else BAR_WIDTH / len(chart.series)
     bottoms = [0.0] * len(categories)
-    for index, (series, default_colour) in enumerate(zip(chart.series, cycle(COLOURS))):
+    for index, (series, default_color) in enumerate(zip(chart.series, cycle(COLORS))):
         offset = 0.0 if stacked else (index + 0.5) * width - BAR_WIDTH / 2
-        centres = [position + offset for position in range(len(categories))]
+        centers = [position + offset for position in range(len(categories))]
         heights = [value or 0.0 for value in series.y]
-        colour = colours.get(series.name, default_colour)
-        axes.bar(centres, heights, width, bottoms, color=colour, linewidth=0, label=series.name)
+        color = colors.get(series.name, default_color)
+        axes.bar(centers, heights, width, bottoms, color=color, linewidth=0, label=series.name)
         if stacked:
             bottoms = [bottom + height for bottom, height in zip(bottoms, heights, strict=True)]
     axes.set_title(chart.title, loc="left")

@@ -1,4 +1,4 @@
-"""A wish to stop, from outside: Ctrl-C, a scheduler's SIGTERM, or the launcher's SIGUSR1."""
+"""Handling of stop signals: Ctrl-C, a scheduler's SIGTERM and the launcher's SIGUSR1."""
 
 import os
 import signal
@@ -11,30 +11,35 @@ from types import FrameType
 
 from anabranch.utils.launch_info import killed_by
 
-SAVING = "stopping at the end of this epoch or before, and saving; Ctrl-C again: at once"
-ENDING = "stopping at the end of this epoch; Ctrl-C again: at once"
+SAVING = "Saving a checkpoint and stopping by the end of this epoch.\nPress Ctrl-C again to stop immediately."
+STOPPING_MESSAGE = "Stopping at the end of this epoch. Press Ctrl-C again to stop immediately."
 IN_A_HURRY = (
-    "stopping: {launcher} ends its ranks within two seconds, in which a checkpoint must be written; a SIGUSR1 instead "
-    "has them save first"
+    "Stopping. {launcher} kills its ranks within two seconds, which may be too soon to write a checkpoint. "
+    "Send SIGUSR1 instead to let them save first."
 )
-IN_A_JOB = "stopping at the end of this epoch or before, and saving, if Slurm waits so long (after scancel, 30 seconds)"
+IN_A_JOB = (
+    "Saving a checkpoint and stopping by the end of this epoch, unless Slurm kills the job first (30 seconds after "
+    "scancel)."
+)
 
-MPIRUNS = ("mpirun", "mpiexec", "orterun", "prterun")
+MPIRUN_NAMES = ("mpirun", "mpiexec", "orterun", "prterun")
 
 
 class StopFlag:
-    """Holds the number of the first signal that asked this process to stop; 0 until then."""
+    """A record of the first stop signal that this process received. `signal_number` is 0 until one arrives."""
 
     def __init__(self) -> None:
         self.signal_number = 0
 
     @contextmanager
     def listening(self, *, announce: bool, saving: bool = True) -> Iterator["StopFlag"]:
-        """Catch the signals; a second SIGINT stops at once. `announce` says so on standard error.
+        """Record stop signals inside the block instead of exiting. A further SIGINT raises `KeyboardInterrupt`.
 
-        Where nothing is being saved a SIGINT alone is caught.
+        Python lets only the main thread handle signals, so in other threads this does nothing.
 
-        Only a program's main thread can: in another one nothing is caught.
+        Args:
+            announce: Whether to print a message to standard error when a signal arrives.
+            saving: Whether the run writes a checkpoint before it stops. If not, only SIGINT is caught.
         """
         if threading.current_thread() is not threading.main_thread():
             yield self
@@ -43,22 +48,22 @@ class StopFlag:
         def handle(number: int, _frame: FrameType | None) -> None:
             if number == signal.SIGINT and self.signal_number:
                 raise KeyboardInterrupt
-            # The launcher forwards a Ctrl-C as SIGUSR1, for mpirun kills its ranks at a SIGINT.
+            # The launcher forwards Ctrl-C as SIGUSR1, because mpirun kills its ranks on SIGINT.
             self.signal_number = signal.SIGINT if number == signal.SIGUSR1 else number
             if announce:
-                print(f"\n{announcement(number) if saving else ENDING}", file=sys.stderr, flush=True)
+                print(f"\n{announcement(number) if saving else STOPPING_MESSAGE}", file=sys.stderr, flush=True)
 
         caught = (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1) if saving else (signal.SIGINT,)
-        before = {number: signal.signal(number, handle) for number in caught}
+        previous_handlers = {number: signal.signal(number, handle) for number in caught}
         try:
             yield self
         finally:
-            for number, handler in before.items():
+            for number, handler in previous_handlers.items():
                 signal.signal(number, handler)
 
 
 def announcement(number: int, environment: Mapping[str, str] = os.environ) -> str:
-    """What a run says when signal `number` asks it to stop: it depends on who sends it, and who waits for its end."""
+    """Return the message to print on the stop signal `number`, which depends on how the run was launched."""
     launcher = killed_by(environment)
     if (number == signal.SIGINT and launcher) or (number == signal.SIGTERM and launcher == "mpirun"):
         return IN_A_HURRY.format(launcher=launcher)
@@ -66,14 +71,17 @@ def announcement(number: int, environment: Mapping[str, str] = os.environ) -> st
 
 
 def how_to_stop(environment: Mapping[str, str] = os.environ) -> str:
-    """What a run says at its start where Ctrl-C would not save: at its end the launcher may let nobody speak."""
+    """Return advice on how to stop with a checkpoint if the launcher kills its ranks on Ctrl-C, and otherwise "".
+
+    A run prints this at its start, because the launcher may discard output after a Ctrl-C.
+    """
     launcher = killed_by(environment)
     if not launcher:
         return ""
-    how = f":  scancel --signal=USR1 {environment.get('SLURM_JOB_ID')}.{environment.get('SLURM_STEP_ID')}"
+    advice = f"run `scancel --signal=USR1 {environment.get('SLURM_JOB_ID')}.{environment.get('SLURM_STEP_ID')}`"
     if launcher == "mpirun":
         parent = os.getppid()
-        name = Path(f"/proc/{parent}/comm")
-        known = name.exists() and name.read_text(encoding="utf-8").startswith(MPIRUNS)
-        how = f":  kill -USR1 {parent}" if known else ", send it a SIGUSR1 (kill -USR1)"
-    return f"Ctrl-C has {launcher} end its ranks at once; to stop with a checkpoint{how}"
+        comm_file = Path(f"/proc/{parent}/comm")
+        parent_is_mpirun = comm_file.exists() and comm_file.read_text(encoding="utf-8").startswith(MPIRUN_NAMES)
+        advice = f"run `kill -USR1 {parent}`" if parent_is_mpirun else "send SIGUSR1 to mpirun (kill -USR1)"
+    return f"Ctrl-C makes {launcher} kill its ranks immediately. To stop with a checkpoint, {advice}."

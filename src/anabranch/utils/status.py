@@ -31,7 +31,7 @@ class _StatusLogger(logging.Logger):
         return True  # `logging.disable` must not hide the progress that a program has asked for
 
 
-# Created outside the registry: `logging.config` disables the registered loggers that it is not told about.
+# Created outside the registry, because `logging.config` disables registered loggers that its configuration omits.
 logger = _StatusLogger("anabranch")
 logger.addHandler(_Router())
 
@@ -75,12 +75,12 @@ def logging_after(seconds: float, get_message: Callable[[], str | None]) -> Iter
 
 T = TypeVar("T")
 
-_PATIENCE = 2.0  # seconds before anything is shown
+_BAR_DELAY = 2.0  # seconds before a progress bar appears
 
 
-def with_progress(items: Iterable[T], total: int, what: str) -> Iterator[T]:
-    """Pass on `items`, of which there are `total`; where that takes more than two seconds, a bar says how far it is."""
-    from tqdm import tqdm  # here: it is rarely wanted, and takes its time to import
+def with_progress(items: Iterable[T], total: int, description: str) -> Iterator[T]:
+    """Yield `items`, and show a progress bar labeled `description` if iterating takes more than two seconds."""
+    from tqdm import tqdm  # imported lazily, because it is slow to import and rarely needed
 
-    # disable=None: no bar where nobody looks, which is so for all ranks that mpirun starts.
-    yield from tqdm(items, desc=visible(what), total=total, delay=_PATIENCE, leave=False, disable=None)
+    # disable=None hides the bar unless stderr is a terminal, so ranks started by mpirun never show it.
+    yield from tqdm(items, desc=visible(description), total=total, delay=_BAR_DELAY, leave=False, disable=None)

@@ -1,4 +1,4 @@
-"""Tensors as safetensors files, and memory that is in a file."""
+"""Reading and writing of safetensors files, and tensors backed by memory-mapped files."""
 
 import errno
 import os
@@ -18,35 +18,35 @@ from anabranch.utils.files import replacing, reserve_space, storage_error
 
 
 def tensor_bytes(tensors: Mapping[str, Tensor], metadata: dict[str, str] | None = None) -> bytes:
-    """A safetensors file's content, which knows no device. Views of one flat tensor are stored one by one."""
-    # Copies: safetensors refuses tensors that share storage, as the views of flat parameters do.
-    here = {name: t.detach().to("cpu", copy=True).contiguous() for name, t in tensors.items()}
-    return safetensors.torch.save(here, metadata)
+    """Serialize `tensors` in the safetensors format. Devices are not recorded, and views are stored separately."""
+    # safetensors rejects tensors that share storage, as views of flat parameters do, so copy them.
+    cpu_tensors = {name: t.detach().to("cpu", copy=True).contiguous() for name, t in tensors.items()}
+    return safetensors.torch.save(cpu_tensors, metadata)
 
 
 def write_tensors(path: Path, tensors: Mapping[str, Tensor], metadata: dict[str, str] | None = None) -> None:
-    """Write such a file, whole or not at all, straight from the memory where the tensors are."""
-    here, addresses = {}, set[int]()
+    """Write `tensors` to a safetensors file atomically, without copying contiguous CPU tensors."""
+    cpu_tensors, addresses = {}, set[int]()
     for name, tensor in tensors.items():
         content = tensor.detach().cpu().contiguous()
         # Tied tensors are stored under each of their names, so that `load_state_dict` finds them all.
-        here[name] = content.clone() if content.data_ptr() in addresses else _apart(content)
+        cpu_tensors[name] = content.clone() if content.data_ptr() in addresses else _with_separate_storage(content)
         addresses.add(content.data_ptr())
     with replacing(path) as partial:
         partial.unlink(missing_ok=True)
         partial.touch()
         mode = partial.stat().st_mode
         try:
-            safetensors.torch.save_file(here, partial, metadata)
+            safetensors.torch.save_file(cpu_tensors, partial, metadata)
         except safetensors.SafetensorError as error:
-            number = re.search(r"os error (\d+)", str(error))
-            code = int(number[1]) if number else errno.EIO
+            match = re.search(r"os error (\d+)", str(error))
+            code = int(match[1]) if match else errno.EIO
             raise OSError(code, os.strerror(code)) from error
-        partial.chmod(mode)  # by the user's umask: safetensors keeps its files from all others
+        partial.chmod(mode)  # follow the user's umask: safetensors makes its files private
 
 
-def _apart(tensor: Tensor) -> Tensor:
-    """The same memory, not known to be a part of any other: safetensors refuses the views of flat parameters."""
+def _with_separate_storage(tensor: Tensor) -> Tensor:
+    """Return a tensor on the same memory with a separate storage object, because safetensors rejects views."""
     memory = tensor.view(-1).view(torch.uint8) if tensor.dim() else tensor.view(1).view(torch.uint8)
     if not len(memory):
         return tensor.clone()
@@ -54,7 +54,7 @@ def _apart(tensor: Tensor) -> Tensor:
 
 
 def mapped(length: int, dtype: torch.dtype = torch.float32, folder: Path | None = None) -> Tensor:
-    """Memory [length] in a file without a name: the system keeps what it has no room for in `folder`."""
+    """Return a tensor [length] backed by an unnamed temporary file in `folder`, so that the OS can page it out."""
     size = length * dtype.itemsize
     with tempfile.TemporaryFile(dir=folder) as file:
         try:
@@ -65,20 +65,20 @@ def mapped(length: int, dtype: torch.dtype = torch.float32, folder: Path | None 
 
 
 def tensors_in(path: Path) -> dict[str, Tensor]:
-    """The tensors of a safetensors file, which are read when they are looked at."""
+    """Load the tensors of a safetensors file. The file is memory-mapped, so data is read on first access."""
     try:
         return safetensors.torch.load_file(path)
     except safetensors.SafetensorError as error:
-        raise _damaged(path, error) from error
+        raise _corrupt_file_error(path, error) from error
 
 
 def tensors_from(content: bytes, path: Path) -> dict[str, Tensor]:
-    """The tensors of a safetensors file's content."""
+    """Deserialize the tensors in the safetensors bytes `content`. `path` names the file in error messages."""
     try:
         return safetensors.torch.load(content)
     except safetensors.SafetensorError as error:
-        raise _damaged(path, error) from error
+        raise _corrupt_file_error(path, error) from error
 
 
-def _damaged(path: Path, error: Exception) -> CheckpointError:
-    return CheckpointError(f"{path} is damaged ({error}): restore it from a copy, or start the run anew.")
+def _corrupt_file_error(path: Path, error: Exception) -> CheckpointError:
+    return CheckpointError(f"{path} is corrupt ({error}). Restore it from a backup, or start a new run.")

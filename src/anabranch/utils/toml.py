@@ -11,19 +11,20 @@ from types import UnionType
 from typing import Any, Literal, TypeVar, get_args, get_origin, get_type_hints
 
 from anabranch.errors import UsageError, unknown_name
+from anabranch.utils.formatting import capitalize_first
 
 T = TypeVar("T")
 
 
-def read_tables(path: Path, what: str) -> dict[str, Any]:
-    """Parse the TOML file at `path`. `what` names it in error messages, for example "configuration".
+def read_tables(path: Path, description: str) -> dict[str, Any]:
+    """Parse the TOML file at `path`. `description` names the kind of file in errors, for example "configuration".
 
     The file may be UTF-8 or UTF-16, with or without a byte-order mark, and may have any line endings.
     """
     try:
         content = path.read_bytes()
     except OSError as error:
-        raise UsageError(f"cannot read the {what} {path}: {error.strerror}.") from error
+        raise UsageError(f"Cannot read the {description} file {path}: {error.strerror}.") from error
     text = _decode(content, path)
     try:
         return tomllib.loads(text)
@@ -31,15 +32,17 @@ def read_tables(path: Path, what: str) -> dict[str, Any]:
         raise UsageError(f"{path} is not valid TOML: {error}{_typographic_hint(text, str(error))}.") from error
 
 
-def _typographic_hint(text: str, fault: str) -> str:
-    """Point out a non-breaking space or curly quote in the faulty line, which looks like the plain character."""
-    place = re.search(r"at line (\d+)", fault)
-    sign = re.search("[\u00a0\u2018-\u201f]", text.split("\n")[int(place[1]) - 1]) if place else None
-    return f"; that line has a {unicodedata.name(sign[0]).lower()}, type a plain one" if sign else ""
+def _typographic_hint(text: str, message: str) -> str:
+    """Return a hint if the line that failed to parse has a non-breaking space or a curly quote, and otherwise ""."""
+    position = re.search(r"at line (\d+)", message)
+    character = re.search("[\u00a0\u2018-\u201f]", text.split("\n")[int(position[1]) - 1]) if position else None
+    if not character:
+        return ""
+    return f". That line contains a {unicodedata.name(character[0]).lower()}; replace it with the ASCII character"
 
 
 def _decode(content: bytes, path: Path) -> str:
-    encoding = json.detect_encoding(content)  # by the mark, or by zero bytes, of which TOML has none
+    encoding = json.detect_encoding(content)  # uses the byte-order mark, or NUL bytes, which TOML never contains
     try:
         text = content.decode(encoding)
     except UnicodeDecodeError as error:
@@ -47,15 +50,15 @@ def _decode(content: bytes, path: Path) -> str:
         line = 1 + error.object[: error.start].decode(encoding, "ignore").count("\n")
         byte = error.object[error.start]
         raise UsageError(
-            f"{path} is no {name} text: line {line} has the byte 0x{byte:02x}, which is of another "
-            "encoding, such as Windows-1252; save the file as UTF-8."
+            f"{path} is not valid {name}: line {line} contains the byte 0x{byte:02x}, probably from another "
+            "encoding such as Windows-1252. Save the file as UTF-8."
         ) from error
     return text.replace("\r\n", "\n").replace("\r", "\n")
 
 
 @dataclasses.dataclass(frozen=True)
 class _Location:
-    """A table in a file, for error messages.
+    """The location of a TOML table, for use in error messages.
 
     Attributes:
         source: The name of the file.
@@ -106,7 +109,7 @@ def dump_dataclass(instance: Any) -> dict[str, Any]:
 def _dump_value(value: Any) -> Any:
     if dataclasses.is_dataclass(value):
         return dump_dataclass(value)
-    return [_dump_value(each) for each in value] if isinstance(value, tuple) else value
+    return [_dump_value(item) for item in value] if isinstance(value, tuple) else value
 
 
 def _load(kind: Any, table: dict[str, Any], where: _Location) -> Any:
@@ -114,7 +117,7 @@ def _load(kind: Any, table: dict[str, Any], where: _Location) -> Any:
     values = {name: _load_value(table[name], hint, where, name) for name, hint in hints.items()}
     for option in dataclasses.fields(kind):
         if option.default is dataclasses.MISSING and option.name not in table:
-            raise UsageError(f"{where} has no {option.name}: {where.remedy}.")
+            raise UsageError(f"{where}: The required key '{option.name}' is missing. {capitalize_first(where.remedy)}.")
     try:
         return kind(**values)
     except UsageError as error:
@@ -123,7 +126,7 @@ def _load(kind: Any, table: dict[str, Any], where: _Location) -> Any:
 
 def _load_value(value: Any, hint: Any, where: _Location, name: str) -> Any:
     if get_origin(hint) is UnionType or type(None) in get_args(hint):
-        hint = next(each for each in get_args(hint) if each is not type(None))
+        hint = next(member for member in get_args(hint) if member is not type(None))
     if dataclasses.is_dataclass(hint):
         return _load(hint, _as_table(value, where.child(name)), where.child(name))
     if get_origin(hint) is tuple:
@@ -132,26 +135,26 @@ def _load_value(value: Any, hint: Any, where: _Location, name: str) -> Any:
     try:
         return float(value) if hint is float else value
     except OverflowError as error:
-        raise _wrong_type(value, where, name, str(error)) from error
+        raise _type_error(value, where, name, str(error)) from error
 
 
 def _load_tuple(value: Any, item_type: Any, where: _Location, name: str) -> tuple[Any, ...]:
     if not dataclasses.is_dataclass(item_type):
         if not isinstance(value, list):
             raise UsageError(f"{where}: {name} = {value!r} must be a list of numbers, such as {name} = [1, 2].")
-        return tuple(_load_value(each, item_type, where, name) for each in value)
-    if not isinstance(value, list) or not all(isinstance(each, dict) for each in value):
+        return tuple(_load_value(item, item_type, where, name) for item in value)
+    if not isinstance(value, list) or not all(isinstance(item, dict) for item in value):
         raise UsageError(f"{where}: {name} = {value!r} must be a list of tables, each under its own [[{name}]].")
     return tuple(
-        _load(item_type, each, _Location(f"{where.source}, entry {number}", f"[{name}]", where.remedy))
-        for number, each in enumerate(value, 1)
+        _load(item_type, item, _Location(f"{where.source}, entry {number}", f"[{name}]", where.remedy))
+        for number, item in enumerate(value, 1)
     )
 
 
 def _as_table(value: object, where: _Location) -> dict[str, Any]:
     if not isinstance(value, dict):
         raise UsageError(
-            f"{where.source}: '{where.path}' must be a table of options, [{where.path}], not the value {value!r}."
+            f"{where.source}: '{where.path}' must be a table of options under [{where.path}], not the value {value!r}."
         )
     return value
 
@@ -172,10 +175,10 @@ def _check_type(value: Any, hint: Any, where: _Location, name: str) -> None:
         check_type(value, hint)
     except TypeCheckError as error:
         reason = " ".join(str(error).split())  # the message has a line for each member of a union
-        raise _wrong_type(value, where, name, reason) from error
+        raise _type_error(value, where, name, reason) from error
     if isinstance(value, bool) and hint is not bool:  # typeguard accepts a bool as an int
-        raise _wrong_type(value, where, name, "it is no yes or no")
+        raise _type_error(value, where, name, "this option does not take a boolean")
 
 
-def _wrong_type(value: Any, where: _Location, name: str, reason: str) -> UsageError:
-    return UsageError(f"{where}: {name} = {value!r} does not fit: {reason}.")
+def _type_error(value: Any, where: _Location, name: str, reason: str) -> UsageError:
+    return UsageError(f"{where}: Invalid value {name} = {value!r} ({reason}).")

@@ -21,8 +21,8 @@ def default_modes(device: str = "cpu") -> Iterator[None]:
     """Run a block as if the program had set no default device, grad mode, inference mode or autocast.
 
     Args:
-        device: where the user's module computes. Unless that is the CPU, the user's own code keeps the program's
-            default device, because its `forward` may rely on it. Anabranch's indices and messages stay on the CPU.
+        device: Device of the user's module. Unless it is the CPU, the user's code keeps the program's default
+            device, because its `forward` may rely on it. Anabranch's indices and messages stay on the CPU.
     """
     with ExitStack() as stack:
         if torch.get_default_device().type != "cpu":
@@ -97,12 +97,6 @@ def _is_called_by_anabranch() -> bool:
     return False
 
 
-# Torch's process-wide TF32 switches, in both the `allow_tf32` API and the `fp32_precision` API of torch 2.9.
-#
-# Torch raises an error when an old switch is read while it contradicts a new one, so both are set and restored
-# together.
-
-
 _changed = threading.Condition()
 _blocks: list[tuple[int, bool]] = []  # thread and setting of each open block; the last one applies
 _restore = ExitStack()
@@ -110,10 +104,13 @@ _restore = ExitStack()
 
 @contextmanager
 def allowing_tf32(allow: bool) -> Iterator[None]:
-    """Allow or forbid TF32 in matrix products and cuDNN; restore the program's settings when the last block ends.
+    """Allow or forbid TF32 in matmuls and cuDNN, and restore the program's settings when the last such block ends.
 
-    Blocks may end in any order, as those of simulated ranks do. A thread waits while other threads need the opposite
+    Blocks may end in any order, as happens with simulated ranks. A thread waits while other threads need the opposite
     setting.
+
+    Torch has two APIs for these process-wide switches: the old `allow_tf32`, and `fp32_precision` since torch 2.9.
+    Reading an old switch that contradicts a new one raises an error, so both are set and restored together.
     """
     thread = threading.get_ident()
     with _changed:
@@ -142,7 +139,10 @@ def _set_tf32(allow: bool) -> None:
 
 
 def _new_switches() -> tuple[list[Any], list[Any]]:
-    """Return the GPU's and the CPU's objects whose `fp32_precision` the old API overwrites. Torch 2.8 has none."""
+    """Return the GPU and CPU backends that have an `fp32_precision` switch which the `allow_tf32` API overwrites.
+
+    Both lists are empty in torch 2.8.
+    """
     backends: Any = torch.backends
     if not hasattr(backends, "fp32_precision"):
         return [], []

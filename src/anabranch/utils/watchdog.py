@@ -1,7 +1,8 @@
-"""Kills its parent when that stands still, for MPI goes on without a dead process, but waits for a frozen one.
+"""A watchdog process that kills a frozen rank, because fault-tolerant MPI survives a dead rank but not a frozen one.
 
-A thread of the parent writes a heartbeat to a pipe. A parent that uses the processor lives, even if that thread gets no
-turn. Silent seconds are counted, not timed, so a job that is suspended with its watchdog comes to no harm.
+A thread of the watched process writes a heartbeat to a pipe. A process that uses CPU time counts as alive even if that
+thread is starved. The watchdog counts its own one-second timeouts instead of reading the clock, so a job that is
+suspended together with its watchdog is not killed.
 """
 
 import os
@@ -19,44 +20,46 @@ SILENT_SECONDS = 6
 
 @contextmanager
 def watched() -> Iterator[None]:
-    """Have this process killed if it freezes meanwhile."""
-    over = threading.Event()
-    with subprocess.Popen([sys.executable, "-I", __file__, str(os.getpid())], stdin=subprocess.PIPE, bufsize=0) as dog:
+    """Start a watchdog that kills this process if it freezes inside the block."""
+    done = threading.Event()
+    with subprocess.Popen(
+        [sys.executable, "-I", __file__, str(os.getpid())], stdin=subprocess.PIPE, bufsize=0
+    ) as child:
 
-        def beat() -> None:
+        def send_heartbeats() -> None:
             with suppress(OSError, ValueError):
-                while dog.stdin and not over.wait(0.5):
-                    dog.stdin.write(b".")
+                while child.stdin and not done.wait(0.5):
+                    child.stdin.write(b".")
 
-        threading.Thread(target=beat, daemon=True).start()
+        threading.Thread(target=send_heartbeats, daemon=True).start()
         try:
             yield
         finally:
-            over.set()
-            dog.kill()
+            done.set()
+            child.kill()
 
 
 def _watch(pid: int) -> None:
-    silent, used = 0, _ticks(pid)
+    silent, cpu_time = 0, _read_cpu_time(pid)
     while silent < SILENT_SECONDS:
-        heard = select.select([0], [], [], 1.0)[0]
-        if heard and not os.read(0, 4096):
+        readable = select.select([0], [], [], 1.0)[0]
+        if readable and not os.read(0, 4096):
             return
-        before, used = used, _ticks(pid)
-        silent = 0 if heard or used != before else silent + 1
-    print(f"anabranch: process {pid} has stood still for {SILENT_SECONDS} s, and is killed", file=sys.stderr)
+        previous, cpu_time = cpu_time, _read_cpu_time(pid)
+        silent = 0 if readable or cpu_time != previous else silent + 1
+    print(f"anabranch: Killing process {pid}, which has not responded for {SILENT_SECONDS} s.", file=sys.stderr)
     os.kill(pid, signal.SIGKILL)
 
 
-def _ticks(pid: int) -> list[str]:
-    """Its time on the processor."""
+def _read_cpu_time(pid: int) -> list[str]:
+    """Return the CPU time used by process `pid`, as unparsed fields that are only compared for equality."""
     if not Path("/proc/self/stat").exists():  # macOS
         return subprocess.run(["ps", "-o", "time=", "-p", str(pid)], capture_output=True, text=True).stdout.split()
     return Path(f"/proc/{pid}/stat").read_text(errors="replace").rpartition(")")[2].split()[11:13]
 
 
 if __name__ == "__main__":
-    for stopping in (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1):  # which launchers send to all of a rank's group
-        signal.signal(stopping, signal.SIG_IGN)
-    with suppress(OSError):  # the parent is gone
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1):  # launchers send these to a rank's process group
+        signal.signal(number, signal.SIG_IGN)
+    with suppress(OSError):  # the parent has exited
         _watch(int(sys.argv[1]))

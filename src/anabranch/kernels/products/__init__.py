@@ -1,12 +1,20 @@
-"""The matrix products of a step, by whichever library is fastest on this processor.
+"""The matmuls of a training step, computed by the library that is fastest on this processor.
 
-A weight matrix [outputs, inputs] meets n examples in three kinds of products, in an RBM as in a linear layer:
+In an RBM or a linear layer, a weight matrix [outputs, inputs] and a batch of n examples need three kinds of matmul:
 
-    up       [n, inputs] × [inputs, outputs]     activations of the units above
-    down     [n, outputs] × [outputs, inputs]    a reconstruction, or the gradient that goes on to the layer below
-    across   [outputs, n] × [n, inputs]          statistics, or the gradient of the weights
+    up       [n, inputs] × [inputs, outputs]     forward pass: the activations of the next layer
+    down     [n, outputs] × [outputs, inputs]    reconstruction, or the gradient of the inputs
+    across   [outputs, n] × [n, inputs]          RBM statistics, or the gradient of the weights
 """
 
-from anabranch.kernels.products.backends import PLAIN, Ways, in_force, using
+from anabranch.kernels.products.backends import PLAIN, MatmulBackends, in_force, using
 
-__all__ = ["PLAIN", "Ways", "in_force", "using"]
+Ways = MatmulBackends  # deprecated
+
+__all__ = [
+    "PLAIN",
+    "MatmulBackends",
+    "Ways",  # deprecated
+    "in_force",
+    "using",
+]

@@ -24,17 +24,20 @@ from anabranch.utils.environment import processor
 from anabranch.utils.notices import notice
 
 PLAIN = "plain"
-"""Torch's products, and its own differentiation of all but logistic units: the bits of a plain loop."""
+"""The backend whose results are bitwise identical to a plain PyTorch training loop.
 
-_MATRIX_UNIT = 32  # bfloat16 in a row of Intel's AMX
+It uses torch's matmuls, and autograd for all but logistic units.
+"""
+
+_AMX_TILE = 32  # bfloat16 values per row of an Intel AMX tile
 _BLAS_LOCK = threading.Lock()  # the thread limit of OpenBLAS is process-wide
 
 
 class Multiply(Protocol):
-    """A way."""
+    """A matmul backend: a function that multiplies two matrices into an output tensor."""
 
     def __call__(self, a: Tensor, b: Tensor, out: Tensor, beta: float = 0.0) -> None:
-        """Make of the contiguous `out` [m, n]: beta · out + a [m, k] × b [k, n]. With beta 0 it is not read."""
+        """Set the contiguous `out` [m, n] to beta · out + a [m, k] @ b [k, n]. If beta is 0, `out` is not read."""
 
 
 def _torch(a: Tensor, b: Tensor, out: Tensor, beta: float = 0.0) -> None:
@@ -66,7 +69,7 @@ def _onednn(a: Tensor, b: Tensor, out: Tensor, beta: float = 0.0) -> None:
 
 
 def _openblas(a: Tensor, b: Tensor, out: Tensor, beta: float = 0.0) -> None:
-    """Fortran's matrices lie by columns: it computes the transposed product."""
+    """Compute out = beta · out + a @ b with SciPy's BLAS, as the transposed product because BLAS is column-major."""
     routines, pools = _scipy()
     left, right = ((x.t() if x.is_contiguous() else x).detach().numpy() for x in (b, a))
     with _BLAS_LOCK, pools.limit(limits=torch.get_num_threads()):
@@ -86,14 +89,14 @@ def _transposed(a: Tensor, b: Tensor, out: Tensor, beta: float = 0.0) -> None:
 
 
 def _padded(a: Tensor, b: Tensor, out: Tensor, beta: float = 0.0) -> None:
-    _add(torch.mm(_filled_up(a), _filled_up(b))[: len(a), : b.shape[1]], out, beta)
+    _add(torch.mm(_pad_to_tiles(a), _pad_to_tiles(b))[: len(a), : b.shape[1]], out, beta)
 
 
-def _filled_up(x: Tensor) -> Tensor:
-    """With zeros to whole tiles, in the same layout."""
+def _pad_to_tiles(x: Tensor) -> Tensor:
+    """Pad the matrix `x` with zeros to a multiple of the AMX tile size, keeping its memory layout."""
     if x.stride(0) < x.stride(1):
-        return _filled_up(x.t()).t()
-    return F.pad(x, (0, -x.shape[1] % _MATRIX_UNIT, 0, -x.shape[0] % _MATRIX_UNIT))
+        return _pad_to_tiles(x.t()).t()
+    return F.pad(x, (0, -x.shape[1] % _AMX_TILE, 0, -x.shape[0] % _AMX_TILE))
 
 
 def _add(product: Tensor, out: Tensor, beta: float) -> None:
@@ -104,101 +107,111 @@ def _add(product: Tensor, out: Tensor, beta: float) -> None:
 
 
 def available(dtype: torch.dtype) -> dict[str, Multiply]:
-    """The ways for this type on this machine; of two that are as fast the earlier is preferred."""
+    """Return this machine's matmul backends for `dtype` by name, in order of preference at equal speed."""
     if dtype == torch.bfloat16:
         return {"torch": _torch, "transposed": _transposed, "padded": _padded}
     if dtype != torch.float32:
         return {"torch": _torch, "openblas": _openblas}
-    ways: dict[str, Multiply] = {"tiled": _tiled, "torch": _torch, "openblas": _openblas}
-    return ways | ({"onednn": _onednn} if hasattr(torch.ops.mkldnn, "_linear_pointwise") else {})
+    backends: dict[str, Multiply] = {"tiled": _tiled, "torch": _torch, "openblas": _openblas}
+    return backends | ({"onednn": _onednn} if hasattr(torch.ops.mkldnn, "_linear_pointwise") else {})
 
 
-class Ways(NamedTuple):
-    """One for each kind of product."""
+class MatmulBackends(NamedTuple):
+    """The matmul backends for a layer's forward pass (up), input gradient (down) and weight gradient (across)."""
 
     up: Multiply
     down: Multiply
     across: Multiply
 
     @classmethod
-    def named(cls, name: str, dtype: torch.dtype) -> "Ways":
-        """By one name for all, or three between commas."""
+    def named(cls, name: str, dtype: torch.dtype) -> "MatmulBackends":
+        """Look up the backends for `name`: one backend for all three matmuls, or three separated by commas."""
         known, names = available(dtype), ["torch"] if name == PLAIN else name.split(",")
         if len(names) not in (1, 3) or not known.keys() >= set(names):
             raise UsageError(
-                f"{flag('products')} {name} is no way to multiply {str(dtype).removeprefix('torch.')} here: use auto, "
-                f"{PLAIN}, or one of {', '.join(known)} (or three of these: UP,DOWN,ACROSS)."
+                f"{flag('products')} {name} is not available for {str(dtype).removeprefix('torch.')} on this machine. "
+                f"Use auto, {PLAIN}, or one of {', '.join(known)} (or three of these, as UP,DOWN,ACROSS)."
             )
-        return cls(*(known[one] for one in names * (3 // len(names))))
+        return cls(*(known[backend] for backend in names * (3 // len(names))))
 
 
-_IN_FORCE = ContextVar("products", default=PLAIN)
+Ways = MatmulBackends  # deprecated
+
+
+_CURRENT_BACKEND = ContextVar("products", default=PLAIN)
 
 
 def in_force() -> str:
-    """The name of the ways that an objective takes if it is made now."""
-    return _IN_FORCE.get()
+    """Return the name of the current matmul backend, which newly created objectives will use."""
+    return _CURRENT_BACKEND.get()
 
 
 @contextmanager
 def using(name: str) -> Iterator[None]:
-    """Put these ways in force, for this thread or simulated rank."""
-    before = _IN_FORCE.set(name)
+    """Make `name` the current matmul backend inside the block, for this thread or simulated rank."""
+    token = _CURRENT_BACKEND.set(name)
     try:
         yield
     finally:
-        _IN_FORCE.reset(before)
-
-
-# Which ways are fastest: timed once for a processor and a shape, and remembered, so that runs repeat their bits.
+        _CURRENT_BACKEND.reset(token)
 
 
 Operands = tuple[Tensor, Tensor, Tensor]
-"""Left, right, and the result."""
+"""The left factor, right factor and output of a matmul."""
 
-_MARGIN = 1.15  # times as fast as a preferred way, so that noise decides nothing
-_SECONDS, _ROUNDS = 0.1, 3  # of timing, at least
-_WIDEST, _MOST_ROWS = 1024, 256  # larger products run at the rate of these
-_NONZERO = (1.0, 0.2)  # of probabilities; of binary states and of handwriting
+_MARGIN = 1.15  # speed-up needed to displace a preferred backend, so that timing noise does not decide
+_SECONDS, _ROUNDS = 0.1, 3  # minimum duration and number of rounds of a timing
+_MAX_WIDTH, _MAX_ROWS = 1024, 256  # larger matmuls reach the same throughput as these sizes
+_DENSITIES = (1.0, 0.2)  # typical density of probabilities, and of binary states or handwriting
 
 
 @cache
-def remembered(rows: int, inputs: int, outputs: int, dtype: torch.dtype) -> str:
-    """The name of the fastest ways for a layer and so many rows."""
+def select_backends(rows: int, inputs: int, outputs: int, dtype: torch.dtype) -> str:
+    """Return the name of the fastest matmul backends for a layer with a batch of `rows` examples.
+
+    The backends are timed once per processor and shape. The choice is cached on disk, so that repeated runs are bitwise
+    identical.
+    """
     from anabranch.kernels.machine import get_target, has_fma  # imports Numba
 
-    shape = min(rows, _MOST_ROWS), min(inputs, _WIDEST), min(outputs, _WIDEST)
+    shape = min(rows, _MAX_ROWS), min(inputs, _MAX_WIDTH), min(outputs, _MAX_WIDTH)
     hardware = f"{processor()} {torch.backends.cpu.get_cpu_capability()} {get_target()}"
     machine = hashlib.sha256(f"{hardware} {torch.__version__}".encode())
     path = user_cache_path("anabranch") / "products" / "-".join(map(str, (machine.hexdigest()[:12], dtype, *shape)))
-    if known := _read(path, dtype):
-        return known
-    kinds = zip(*(operands(*shape, dtype, share) for share in _NONZERO), strict=True)
-    candidates = {name: way for name, way in available(dtype).items() if name != "tiled" or has_fma()}
+    if cached := _read_cached_choice(path, dtype):
+        return cached
+    kinds = zip(*(operands(*shape, dtype, density) for density in _DENSITIES), strict=True)
+    candidates = {name: backend for name, backend in available(dtype).items() if name != "tiled" or has_fma()}
     names = [fastest(candidates, cases) for cases in kinds]
     name = names[0] if len(set(names)) == 1 else ",".join(names)
     with suppress(OSError):
         path.parent.mkdir(parents=True, exist_ok=True)
         with tempfile.NamedTemporaryFile(dir=path.parent, buffering=0) as file:
             file.write(name.encode())
-            os.link(file.name, path)  # of runs that begin together, the first decides for all
-    return _read(path, dtype) or name
+            os.link(file.name, path)  # among concurrent runs, the first to link decides for all
+    return _read_cached_choice(path, dtype) or name
 
 
-def _read(path: Path, dtype: torch.dtype) -> str | None:
+remembered = select_backends  # deprecated
+
+
+def _read_cached_choice(path: Path, dtype: torch.dtype) -> str | None:
     with suppress(OSError):
         with suppress(UsageError):
-            Ways.named(name := path.read_text(errors="replace"), dtype)
+            MatmulBackends.named(name := path.read_text(errors="replace"), dtype)
             return name
-        path.unlink()  # it is damaged
+        path.unlink()  # the cache entry is corrupt
     return None
 
 
 def operands(rows: int, inputs: int, outputs: int, dtype: torch.dtype, nonzero: float = 1.0) -> list[Operands]:
-    """Of up, down and across, laid out as in training; such a share of the units is not 0."""
-    chance = torch.Generator().manual_seed(0)
+    """Return random operands for a layer's three matmuls (up, down, across), with the memory layouts of training.
+
+    `nonzero` is the fraction of activations that are not zero.
+    """
+    rng = torch.Generator().manual_seed(0)
     shapes = (outputs, inputs), (rows, inputs), (rows, outputs)
-    weight, below, above = (torch.empty(shape, dtype=dtype).uniform_(generator=chance) for shape in shapes)
+    weight, below, above = (torch.empty(shape, dtype=dtype).uniform_(generator=rng) for shape in shapes)
     below, above = below * (below <= nonzero), above * (above <= nonzero)
     return [
         (below, weight.t(), torch.empty_like(above)),
@@ -208,22 +221,22 @@ def operands(rows: int, inputs: int, outputs: int, dtype: torch.dtype, nonzero: 
 
 
 def fastest(
-    ways: Mapping[str, Multiply], cases: Sequence[Operands], margin: float = _MARGIN, seconds: float = _SECONDS
+    backends: Mapping[str, Multiply], cases: Sequence[Operands], margin: float = _MARGIN, seconds: float = _SECONDS
 ) -> str:
-    """The first of `ways` whose median time for all `cases` is within a `margin` of the best.
+    """Return the name of the first backend whose median time on `cases` is within a factor `margin` of the best.
 
-    On one thread, whose own time counts: neither a run's threads nor other programs change the answer.
+    Timing uses the CPU time of one thread, so neither the run's thread count nor other programs affect the choice.
     """
     rounds: list[list[float]] = []
     with using_threads(1):
-        while len(ways) > 1 and (len(rounds) < _ROUNDS or sum(map(sum, rounds[1:])) < seconds):
-            rounds.append([_seconds(way, cases) for way in ways.values()])
+        while len(backends) > 1 and (len(rounds) < _ROUNDS or sum(map(sum, rounds[1:])) < seconds):
+            rounds.append([_seconds(backend, cases) for backend in backends.values()])
     best = [median(times) for times in zip(*rounds, strict=True)] or [0.0]
-    return next(name for name, time in zip(ways, best, strict=True) if time <= margin * min(best))
+    return next(name for name, time in zip(backends, best, strict=True) if time <= margin * min(best))
 
 
-def _seconds(way: Multiply, cases: Sequence[Operands]) -> float:
-    began = thread_time()
+def _seconds(backend: Multiply, cases: Sequence[Operands]) -> float:
+    start = thread_time()
     for case in cases:
-        way(*case)
-    return thread_time() - began
+        backend(*case)
+    return thread_time() - start
