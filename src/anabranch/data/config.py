@@ -15,7 +15,7 @@ from anabranch.data.scaling import Binary, Scale
 class Behavior:
     """Settings that a stored run needs in order to get the data and defaults that it started with.
 
-    The defaults are those of this release. `anabranch.data.legacy.rules` has the values of earlier ones.
+    The defaults apply to this release. `anabranch.data.legacy.rules` has the values for earlier releases.
 
     Attributes:
         line_by_line_tables: Detect the layout of text tables with `legacy.tables`.
@@ -31,7 +31,7 @@ class Behavior:
             Tables with categorical or missing values are rejected.
         scale_wide_integers: When `scale="auto"` scales arrays of integers wider than a byte for a user's module.
         scaling_by_dtype: The scaling follows from the stored type, so floats can be evaluated without the run's data.
-        minimum_batch: Give the default batch size a lower bound on small data sets.
+        minimum_batch: Give the default batch size a lower bound on small datasets.
         table_layers: Give a DBN smaller default layers if its inputs are not images.
         suited_steps: Allow a default learning rate, momentum and clipping that depend on the model and strategy.
     """
@@ -60,7 +60,7 @@ _UNKNOWN_COLUMNS = Schema(encoding=None)
 
 @dataclass(frozen=True, kw_only=True)
 class DataConfig:
-    """Options that turn a source into a `Dataset`. See `sources.build_config`.
+    """Options for reading, splitting and scaling data into a `Dataset`. See `sources.build_config`.
 
     Attributes:
         labels: Column or array that holds the labels, if the names in the file do not identify it.

@@ -13,65 +13,69 @@ from anabranch.data.lazy.lazy_dataset import Asked
 from anabranch.data.preparation import Preparation
 from anabranch.data.ranges import is_square
 from anabranch.data.scaling import Scaling
-from anabranch.data.sketch import Sketch
+from anabranch.data.sketch import Fingerprint
 from anabranch.errors import DataError, UsageError, flag
 from anabranch.utils.formatting import counted
 from anabranch.utils.notices import notice
 
 _TOLERANCE = 1e-6  # rounding of `features * scale + shift` in float32
 _MAPPED_CHUNKS = 64
-_MOST_CHANNELS = 4
+_MAX_CHANNELS = 4
 
 
-def check_part(examples: Examples, classes: int, what: str) -> None:
-    """Check one part on its own: not empty, as many labels as rows, classes within [0, classes), finite values.
+def check_part(examples: Examples, classes: int, data_name: str) -> None:
+    """Validate one split: it is not empty, has one label per row, labels in [0, classes) and finite values.
 
-    Memory-mapped features are not read here: `Examples.take` checks them as they are used.
+    Memory-mapped features are not read here. `Examples.take` checks them when they are used.
     """
     if len(examples) == 0 or examples.width == 0:
         raise DataError(
-            f"{what} is empty (shape [{len(examples)}, {examples.width}]): "
-            "it needs at least one example with at least one feature."
+            f"No data in {data_name} (shape [{len(examples)}, {examples.width}]). "
+            "Provide at least one example with at least one feature."
         )
     if examples.labels is not None:
-        check_count(len(examples), len(examples.labels), what)
+        check_count(len(examples), len(examples.labels), data_name)
         if examples.has_targets:
-            check_finite(examples.labels.reshape(len(examples), -1), None, f"the targets of {what}")
+            check_finite(examples.labels.reshape(len(examples), -1), None, f"the targets of {data_name}")
         else:
-            check_labels(examples.labels, classes, what)
+            check_labels(examples.labels, classes, data_name)
     if not examples.mapped:
-        check_finite(examples.features, None, what)
+        check_finite(examples.features, None, data_name)
 
 
-def check_count(rows: int, labels: int, what: str) -> None:
-    """Refuse a number of labels that differs from the number of rows."""
+def check_count(rows: int, labels: int, data_name: str) -> None:
+    """Raise `DataError` if the number of labels differs from the number of rows."""
     if rows != labels:
-        raise DataError(f"{what} has {rows} rows of features but {labels} labels: each row needs exactly one label.")
+        raise DataError(f"Found {rows} rows of features but {labels} labels in {data_name}. Provide one label per row.")
 
 
-def check_labels(labels: Tensor, classes: int, what: str) -> None:
-    """Refuse labels [n] int64 outside [0, classes)."""
+def check_labels(labels: Tensor, classes: int, data_name: str) -> None:
+    """Raise `DataError` if any of the `labels` ([n], int64) is outside [0, classes)."""
     bad = ((labels < 0) | (labels >= classes)).nonzero()
     if len(bad):
         row = int(bad[0, 0])
         raise DataError(
-            f"row {row} of {what} has the label {int(labels[row])}: labels must be whole numbers "
-            f"from 0 to {classes - 1} for {classes} classes."
+            f"Row {row} of {data_name} has the label {int(labels[row])}. With {classes} classes, labels must be "
+            f"integers from 0 to {classes - 1}."
         )
 
 
 def check_unit_interval(examples: Examples, name: str) -> None:
-    """Refuse values outside [0, 1], which Bernoulli units cannot take; `name` says which part this is.
+    """Check that all features lie in [0, 1], as Bernoulli units require.
 
-    Data in memory is read whole. Of memory-mapped data at most 64 chunks of 4096 rows are read, evenly spread and
-    with the first and the last among them: enough to see a wrong scale, not to vouch for every row. Rounding errors
-    up to 1e-6 are let pass. Check the training part; under `--scale minmax` a test part may leave [0, 1] rightly.
+    In-memory data are checked completely. For memory-mapped data, at most 64 evenly spaced chunks of 4096 rows are
+    read, including the first and the last. That detects a wrong scale, but not every bad row. Rounding errors up to
+    1e-6 are allowed. Pass the training set: with `--scale minmax`, valid test values can lie outside [0, 1].
+
+    Args:
+        examples: Scaled examples to check.
+        name: Name of the data in the error message.
 
     Raises:
-        DataError: gives the least and the largest value, the first row outside, and the remedy.
+        DataError: A value lies outside [0, 1].
     """
     low, high, first = float("inf"), float("-inf"), -1
-    for rows in _spread(len(examples), examples.mapped):
+    for rows in _chunk_indices(len(examples), examples.mapped):
         x = examples.take(rows).x
         least, largest = (float(value) for value in torch.aminmax(x))
         low, high = min(low, least), max(high, largest)
@@ -80,13 +84,13 @@ def check_unit_interval(examples: Examples, name: str) -> None:
             first = int(rows[outside][0])
     if first >= 0:
         raise DataError(
-            f"the values of {name} run from {low:g} to {high:g} (row {first} is the first outside [0, 1]), "
-            f"but Bernoulli units take values in [0, 1]: use {flag('scale')} minmax, or {flag('units')} gaussian "
+            f"The values of {name} range from {low:g} to {high:g} (first out of range: row {first}), but Bernoulli "
+            f"units require values in [0, 1]. Use {flag('scale')} minmax, or {flag('units')} gaussian "
             f"with {flag('scale')} standard."
         )
 
 
-def _spread(n: int, bounded: bool) -> list[Tensor]:
+def _chunk_indices(n: int, bounded: bool) -> list[Tensor]:
     starts = list(range(0, n, CHUNK_ROWS))
     if bounded and len(starts) > _MAPPED_CHUNKS:
         chosen = torch.linspace(0, len(starts) - 1, _MAPPED_CHUNKS).round().long().tolist()
@@ -96,30 +100,45 @@ def _spread(n: int, bounded: bool) -> list[Tensor]:
 
 @dataclass(frozen=True)
 class Partitions:
-    """What is known of all training examples, where each rank holds a part.
+    """Statistics of the full training set when each rank holds only its own partition.
 
     Attributes:
-        sizes: examples of each rank.
-        offset: as `magnitude.offset_of` finds it, on average.
-        variance: as `magnitude.variance_of` does.
-        sketch: of all parts.
+        sizes: Number of training examples on each rank.
+        offset: Squared norm of the mean input (`magnitude.squared_mean_norm`), averaged over the partitions.
+        variance: Mean feature variance (`magnitude.mean_feature_variance`), averaged over the partitions.
+        sketch: Combined fingerprint of all partitions.
     """
 
     sizes: tuple[int, ...]
     offset: float
     variance: float
-    sketch: Sketch
+    sketch: Fingerprint
 
 
 @dataclass(frozen=True, eq=False)
 class Dataset:
-    """Training and test examples of one width. The constructor calls `validate`.
+    """A training set and a test set with the same features, validated on construction.
 
-    `classes` is 0 for data without labels, and where the labels are targets of a loss of the user's own;
-    `image_shape` is (height, width) in pixels where a row is a grey image; `shape` is (channels, height, width) of any
-    image, or another shape in which examples are stored; `preparation` says how a file was read;
-    `validation` are examples that training looks at without learning from them, if it does: see `watched`.
-    With `partitions` the training examples are this rank's alone.
+    `load`, `from_torch` and `as_dataset` return instances of this class. It is not a `torch.utils.data.Dataset`.
+
+    Attributes:
+        name: Name of the dataset in messages.
+        train: Training examples. With `partitions`, only the examples of this rank.
+        test: Test examples.
+        classes: Number of classes. 0 for unlabeled data and for regression targets.
+        image_shape: (height, width) in pixels if each row is a grayscale image.
+        preparation: Preprocessing that was applied when the data were loaded.
+        shape: (channels, height, width) for images, or any other shape in which the source stores an example.
+        validation: Examples that are evaluated during training but not trained on. See `with_validation_split`.
+        partitions: Statistics of the full training set if each rank holds only its own partition.
+
+    Example:
+        >>> import torch
+        >>> from anabranch.data import Dataset, Examples
+        >>> x, y = torch.rand(10, 4), torch.arange(10) % 2
+        >>> dataset = Dataset("toy", Examples(x[:8], y[:8]), Examples(x[8:], y[8:]), classes=2)
+        >>> len(dataset.train), len(dataset.test), dataset.class_names
+        (8, 2, ('0', '1'))
     """
 
     name: str
@@ -134,104 +153,114 @@ class Dataset:
 
     @property
     def examples(self) -> int:
-        """How many are trained on, by all ranks."""
+        """Total number of training examples on all ranks."""
         return sum(self.partitions.sizes) if self.partitions else len(self.train)
 
     @property
     def targets(self) -> Scaling | None:
-        """The scaling of the labels, where these are the numbers of a regression of ours."""
+        """Scaling of the regression targets of a built-in model, or None if targets are not scaled."""
         return self.preparation.targets if self.preparation else None
 
     @property
     def outputs(self) -> int:
-        """Of a network of ours: one for each class, or for each number to predict."""
+        """Number of outputs that a built-in model needs: one per class or per regression target."""
         return len(self.targets.scale) if self.targets else self.classes
 
     @property
-    def predicted(self) -> str:
-        """The same in words."""
-        return f"{counted(self.outputs, 'number')} to predict" if self.targets else f"{self.classes} classes"
+    def target_description(self) -> str:
+        """Description of the targets for messages, such as "10 classes" or "1 regression target"."""
+        return counted(self.outputs, "regression target") if self.targets else f"{self.classes} classes"
 
-    def in_shape(self, shape: tuple[int, ...] | None) -> "Dataset":
-        """The same data, whose batches have examples of this shape; rows for None."""
+    predicted = target_description  # deprecated
+
+    def with_shape(self, shape: tuple[int, ...] | None) -> "Dataset":
+        """Return a copy whose batches hold examples of the given `shape`, or flat rows if `shape` is None."""
         return self.each(lambda part: replace(part, shape=shape))
 
+    in_shape = with_shape  # deprecated
+
     def with_max_batch(self, size: int) -> "Dataset":
-        """Limit forward passes to `size` examples. The test examples keep a limit that they already have."""
+        """Return a copy that limits forward passes to `size` examples. An existing test set limit is kept."""
         test = self.test
         return self.each(lambda part: part if part is test and part.max_batch else replace(part, max_batch=size))
 
     def each(self, change: Callable[[Examples], Examples]) -> "Dataset":
-        """Apply `change` to the training, test and validation examples."""
+        """Return a copy with `change` applied to the training, test and validation examples."""
         validation = None if self.validation is None else change(self.validation)
         return replace(self, train=change(self.train), test=change(self.test), validation=validation)
 
-    def fitting(self, outputs: int | None) -> "Dataset":
-        """The same data for a network with so many outputs, one for each number up to the highest label.
+    def align_labels(self, outputs: int | None) -> "Dataset":
+        """Return the dataset with its labels numbered to match a model that has `outputs` outputs.
 
-        Labels that begin with 1 are then the numbers of its outputs, of which the first one stands for nothing.
+        If the source labels run from 1 to K and the model has K + 1 outputs, the labels are used as output indices and
+        output 0 is unused. In all other cases the dataset is returned unchanged.
         """
         if not self.classes:
             return self
         if outputs != self.classes + 1 or self.preparation is None or self.class_names != numbers(1, self.classes):
             return self
         preparation = replace(self.preparation, class_names=numbers(0, outputs))
-        train, test = _raised(self.train), _raised(self.test)
-        watched = None if self.validation is None else _raised(self.validation)
-        return replace(self, train=train, test=test, validation=watched, classes=outputs, preparation=preparation)
+        train, test = _increment_labels(self.train), _increment_labels(self.test)
+        validation = None if self.validation is None else _increment_labels(self.validation)
+        return replace(self, train=train, test=test, validation=validation, classes=outputs, preparation=preparation)
+
+    fitting = align_labels  # deprecated
 
     def __post_init__(self) -> None:
         self.validate()
 
     @property
     def class_names(self) -> tuple[str, ...]:
-        """What the data call the classes 0, 1, 2, …"""
-        own = self.preparation.class_names if self.preparation else ()
-        return own if len(own) == self.classes else numbers(0, self.classes)
+        """Names of the classes in the source data, ordered by class index."""
+        names = self.preparation.class_names if self.preparation else ()
+        return names if len(names) == self.classes else numbers(0, self.classes)
 
     def validate(self) -> None:
-        """Check both parts, and that they fit together. Features in memory are read whole, mapped ones not at all.
+        """Check that the training and test sets are valid and consistent with each other.
+
+        In-memory features are checked completely. Memory-mapped features are not read.
 
         Raises:
-            DataError: a part is empty or damaged, or the two parts do not fit together.
-            UsageError: `classes` says otherwise than the labels.
+            DataError: A set is empty or has invalid values, or the two sets do not match.
+            UsageError: `classes` contradicts the labels.
         """
         for examples, part in ((self.train, "training"), (self.test, "test")):
             self._check_classes(examples, part)
-            check_part(examples, self.classes, f"the {part} part of {self.name}")
+            check_part(examples, self.classes, f"the {part} set of {self.name}")
         if self.train.width != self.test.width:
             raise DataError(
-                f"{self.name} has {self.train.width} features in its training part but {self.test.width} in its "
-                "test part: both need the same features."
+                f"The training set of {self.name} has {self.train.width} features, but the test set has "
+                f"{self.test.width}. Provide the same features in both."
             )
         if self.image_shape is not None and self.image_shape[0] * self.image_shape[1] != self.train.width:
             height, width = self.image_shape
             raise DataError(
-                f"{self.name} has {self.train.width} features, which are no images of {height} by {width} pixels: "
-                f"an image shape must have {self.train.width} pixels."
+                f"The image shape {height} x {width} does not match the {self.train.width} features of {self.name}. "
+                f"Use a shape with {self.train.width} pixels."
             )
 
     def _check_classes(self, examples: Examples, part: str) -> None:
         if self.classes > 0 and examples.labels is None:
             raise DataError(
-                f"the {part} part of {self.name} has no labels although {self.classes} classes are expected: "
-                "give labels to both parts or to neither."
+                f"The {part} set of {self.name} has no labels, but {self.classes} classes are expected. "
+                "Provide labels for both the training and the test set, or for neither."
             )
         if examples.has_targets:
             if self.classes:
-                raise UsageError(f"{self.name} has targets of a regression, but {self.classes} classes: use 0.")
+                raise UsageError(f"Dataset {self.name} has regression targets, but classes={self.classes}. Use 0.")
         elif self.classes < 1 and examples.labels is not None:
-            raise UsageError(f"{self.name} has labels, but the number of classes is {self.classes}: use 1 or more.")
+            raise UsageError(f"Dataset {self.name} has class labels, but classes={self.classes}. Use 1 or more.")
 
 
-def _raised(part: Examples) -> Examples:
+def _increment_labels(part: Examples) -> Examples:
     return replace(part, labels=None if part.labels is None else part.labels + 1)
 
 
 def shape_of_pictures(dataset: Dataset) -> tuple[int, ...] | None:
-    """(channels, height, width), as their reader found it; of rows whose reader found none the square that they are.
+    """Return the (channels, height, width) of the images in `dataset`, or None if the shape is unknown.
 
-    None where neither is known; or another shape in which examples are stored.
+    If the reader found no shape, flat rows with a square number of features count as square grayscale images, except in
+    tables and lazily read data. Examples that are stored in a non-image shape return that shape.
     """
     if dataset.shape is not None:
         return dataset.shape
@@ -243,22 +272,25 @@ def shape_of_pictures(dataset: Dataset) -> tuple[int, ...] | None:
     return 1, isqrt(dataset.train.width), isqrt(dataset.train.width)
 
 
-def check_taken(known: Sequence[int] | None, taken: Sequence[int], name: str) -> None:
-    """A notice if a model takes the pictures of `name`, whose shape is `known`, for others of as many pixels."""
-    if known is None or len(known) != 3 or tuple(known) == tuple(taken):
+def check_taken(data_shape: Sequence[int] | None, model_shape: Sequence[int], name: str) -> None:
+    """Warn if the model reshapes images to a shape that differs from their shape in the data."""
+    if data_shape is None or len(data_shape) != 3 or tuple(data_shape) == tuple(model_shape):
         return
-    check_channels_first(known, name)
-    notice(f"the pictures of {name} are {_sides(known)}, but the model takes them as {_sides(taken)}.")
+    check_channels_first(data_shape, name)
+    notice(
+        f"The images of {name} are {_format_shape(data_shape)}, "
+        f"but the model reshapes them to {_format_shape(model_shape)}."
+    )
 
 
 def check_channels_first(shape: Sequence[int], name: str) -> None:
-    """Refuse pictures of `name` that are height x width x channels: any other use of them would mix up their pixels."""
-    if shape[0] > _MOST_CHANNELS >= shape[2]:
+    """Raise `UsageError` if `shape` looks like height x width x channels, which would scramble the pixels."""
+    if shape[0] > _MAX_CHANNELS >= shape[2]:
         raise UsageError(
-            f"pictures are taken as channels x height x width, but those of {name} are {_sides(shape)}: move "
-            "the channels to the front, as numpy.moveaxis(x, 3, 1) does."
+            f"Images must be channels x height x width, but the images of {name} are {_format_shape(shape)}. Move "
+            "the channels first, for example with numpy.moveaxis(x, 3, 1)."
         )
 
 
-def _sides(shape: Sequence[int]) -> str:
+def _format_shape(shape: Sequence[int]) -> str:
     return " x ".join(map(str, shape))

@@ -25,28 +25,28 @@ from anabranch.utils.notices import notice
 _SPLIT_STREAM = int.from_bytes(b"split")
 _VALIDATION_STREAM = int.from_bytes(b"valid")
 _SAMPLE_STREAM = int.from_bytes(b"sample")
-_COPIED_BYTES = 64 << 20  # parts of more share their memory
+_MAX_COPY_BYTES = 64 << 20  # Splits of larger data share the feature tensor instead of copying it.
 
 
 @dataclass(frozen=True, eq=False)
-class Division:
-    """The parts of a data set, checked and unscaled.
+class DataSplits:
+    """The training, test and validation sets of a dataset after validation and encoding, but before feature scaling.
 
     Attributes:
-        name: of the data set.
-        train: all examples where there is no other part.
-        test: None where the source has no test part of its own and none was to be held out.
-        validation: None where none was to be held out.
-        classes: 0 without labels.
-        image_shape: (height, width) in pixels where a row is an image.
-        class_names: what the source calls the classes, one name each.
-        kind: what `fit` takes the examples for when it chooses a scaling.
-        notes: messages about unused content and about decisions made for the user.
-        shape: of an example, if it is an image.
-        columns: names of the features, if they have names.
-        label_column: name of the label column, if it has one.
-        encoding: that was applied.
-        targets: the scaling that the labels of a regression have got.
+        name: Name of the dataset.
+        train: Training examples, which are all examples if nothing was held out.
+        test: Test examples. None if the source has no test set and none was held out.
+        validation: Validation examples. None if none were held out.
+        classes: Number of classes. 0 for unlabeled data.
+        image_shape: (height, width) in pixels if each row is an image.
+        class_names: Name of each class in the source.
+        kind: Kind of data, from which `fit` chooses the scaling.
+        notes: Messages about unused content and about decisions made for the user.
+        shape: Shape of one example if it is an image.
+        columns: Names of the features, if they have names.
+        label_column: Name of the label column, if it has one.
+        encoding: Encoding that was applied to categorical and missing values.
+        targets: Scaling that was applied to the regression targets.
     """
 
     name: str
@@ -64,32 +64,38 @@ class Division:
     encoding: Encoding = ()
     targets: Scaling | None = None
 
-    def each(self, change: Callable[[Examples], Examples]) -> "Division":
-        """With this `change` to all parts."""
+    def map_splits(self, change: Callable[[Examples], Examples]) -> "DataSplits":
+        """Return a copy with `change` applied to the training, test and validation examples."""
         test, validation = (part and change(part) for part in (self.test, self.validation))
         return replace(self, train=change(self.train), test=test, validation=validation)
 
-    def with_targets(self, scaling: Scaling) -> "Division":
-        """With the labels in this `scaling`, whichever they had before."""
+    each = map_splits  # deprecated
+
+    def with_targets(self, scaling: Scaling) -> "DataSplits":
+        """Return a copy whose regression targets use `scaling` instead of their current scaling."""
 
         def scaled(part: Examples) -> Examples:
             assert part.labels is not None
-            return replace(part, labels=scaling.done(self.targets.undone(part.labels) if self.targets else part.labels))
+            original = self.targets.inverse_transform(part.labels) if self.targets else part.labels
+            return replace(part, labels=scaling.transform(original))
 
-        return replace(self.each(scaled), targets=scaling)
+        return replace(self.map_splits(scaled), targets=scaling)
+
+
+Division = DataSplits  # deprecated
 
 
 @dataclass(frozen=True, eq=False)
-class Parts(Division):
-    """A `Division` in the splits in which its source stores it, with the facts that `assemble` needs about the source.
+class Parts(DataSplits):
+    """Examples in the splits in which their source stores them, with the source metadata that `assemble` needs.
 
-    Until it has passed through `divide`, it is unchecked, `classes` is 0 and `class_names` may be empty.
+    Before `split_and_encode`, the examples are not validated, `classes` is 0 and `class_names` may be empty.
 
     Attributes:
         narrowed: Whether integers of a wider type were converted to bytes.
         words: Categories of the text columns; None if there are neither text columns nor missing values.
-        regressed: Whether the labels are regression targets [n, outputs] that `divide` is to scale.
-        stored: Type of the features in their source, if `parts.alike` may have changed it.
+        regressed: Whether the labels are regression targets [n, outputs] that `split_and_encode` must scale.
+        stored: Dtype of the features in their source, if `parts.normalize_dtypes` may have changed it.
     """
 
     narrowed: bool = False
@@ -98,13 +104,14 @@ class Parts(Division):
     stored: torch.dtype | None = None
 
 
-Pool = Callable[[Division, Scale], tuple[Division, Scaling]]
-"""Makes one rank's part of the data agree with those of the others, and fits the scaling to them all."""
+Pool = Callable[[DataSplits, Scale], tuple[DataSplits, Scaling]]
+"""Callback that makes one rank's partition consistent with the other ranks and fits one scaling to all partitions."""
 
 FindIds = Callable[[Examples, tuple[int, ...] | None, torch.dtype], IdType | None]
-"""Maps unscaled training examples, their shape and their stored dtype to the dtype in which a module takes them as ids.
+"""Callback that detects whether a module takes its inputs as ids, such as the indices of an embedding.
 
-It returns None if the module takes them as magnitudes.
+It receives the unscaled training examples, their shape and their stored dtype. It returns the dtype in which the module
+takes the ids, or None if the inputs are ordinary numeric features.
 """
 
 
@@ -138,54 +145,55 @@ def assemble(
 
 
 def _fit_scaling(
-    division: Division, config: DataConfig, ids: IdType | None, pool: Pool | None
-) -> tuple[Division, Scaling]:
-    """Fit the scaling of the features. Pooling and ids also change the division."""
+    division: DataSplits, config: DataConfig, ids: IdType | None, pool: Pool | None
+) -> tuple[DataSplits, Scaling]:
+    """Fit the feature scaling. Also return the splits, which `pool` and `ids` can modify."""
     scale, binarise = config.scale, config.binarise
     if scale not in ("auto", "none") or binarise:
         check_unscaled(ids, flag("binarise", binarise) if binarise else flag("scale", scale))
     scale = "none" if ids else scale
     if binarise and scale == "standard":
-        notice("binary values are made of values in [0, 1]: the scale is minmax, not standard.")
+        notice("Binarization requires values in [0, 1]. Using minmax scaling instead of standard.")
         scale = "minmax"
     division, scaling = pool(division, scale) if pool else (division, fit(scale, division.train, division.kind))
     if ids:
         scaling, division = keep_ids(ids), replace(division, image_shape=None)
     if binarise:
-        scaling = replace(scaling, binary=binarise, says=f"{scaling.says}, made binary ({binarise})")
+        scaling = replace(scaling, binary=binarise, says=f"{scaling.says}, then binarized ({binarise})")
     return division, scaling
 
 
-def _summarize(division: Division, held_out: Examples, scaling: Scaling) -> str:
-    """Describe the data in a line: "1,437 + 360 examples of 64 features, 0 to 16 scaled to [0, 1]; 10 classes, …"."""
+def _summarize(division: DataSplits, held_out: Examples, scaling: Scaling) -> str:
+    """Return the summary that starts a run's output: "142 training and 36 test examples, 13 features; ..."."""
     pixels = None if scaling.ids else division.image_shape or division.shape
     size = f"{' x '.join(map(str, pixels))} pixels" if pixels else counted(division.train.width, "feature")
-    targets = "no labels" if division.train.labels is None else "numbers as targets"
+    targets = "no labels" if division.train.labels is None else "numeric targets"
     if division.targets and division.targets.span:
-        name = f"'{division.label_column}'" if division.label_column else "numbers"
-        targets = f"a regression on {name}, {division.targets.span[0]:.6g} to {division.targets.span[1]:.6g}"
+        name = f"'{division.label_column}'" if division.label_column else "targets"
+        targets = f"regression on {name} from {division.targets.span[0]:.6g} to {division.targets.span[1]:.6g}"
+    held_out_name = "test" if division.validation is None else "validation"
     return (
-        f"{len(division.train):,} + {len(held_out):,} examples of {size}, {scaling.says}; "
+        f"{len(division.train):,} training and {len(held_out):,} {held_out_name} examples, {size}; {scaling.says}; "
         f"{named(division.class_names) if division.class_names else targets}"
     )
 
 
-def divide(name: str, parts: Parts, config: DataConfig, known: Preparation | None = None) -> Division:
+def divide(name: str, parts: Parts, config: DataConfig, known: Preparation | None = None) -> DataSplits:
     """Check, split and encode the examples of a source.
 
-    The encoding and the scaling of regression targets are those of a run if they are `known`. Otherwise they are fitted
-    to the training examples.
+    The encoding and the scaling of regression targets come from `known`, the preprocessing of a trained model, if it is
+    given. Otherwise they are fitted to the training examples.
     """
     classes = _count_classes(parts, config.classes, name)
     _check_parts(parts, classes, name)
     train, test, validation = parts.train, parts.test, None
     if test is None and config.test_fraction is not None:
         train, test = split(train, config.seed, config.test_fraction)
-    train = _subsampled(train, config.subsample, config.seed)
+    train = _subsample(train, config.subsample, config.seed)
     if config.validation_fraction:
         train, validation = split(train, config.seed, config.validation_fraction, _VALIDATION_STREAM)
     class_names = parts.class_names or numbers(0, classes)
-    division: Division = replace(
+    division: DataSplits = replace(
         parts, name=name, train=train, test=test, validation=validation, classes=classes, class_names=class_names
     )
     if len(known.encoding) == train.width if known else config.categorical or parts.words is not None:
@@ -196,68 +204,78 @@ def divide(name: str, parts: Parts, config: DataConfig, known: Preparation | Non
 
 
 def _check_parts(parts: Parts, classes: int, name: str) -> None:
-    def check(examples: Examples, what: str) -> None:
+    def check(examples: Examples, data_name: str) -> None:
         if parts.words is not None:  # missing values are allowed, because the encoding fills them in
             examples = replace(examples, features=examples.features.nan_to_num())
-        check_part(examples, classes, what)
+        check_part(examples, classes, data_name)
 
-    check(parts.train, name if parts.test is None else f"the training part of {name}")
+    check(parts.train, name if parts.test is None else f"the training set of {name}")
     if parts.test is not None:
-        check(parts.test, f"the test part of {name}")
-        _check_both(parts.train, parts.test, name)
+        check(parts.test, f"the test set of {name}")
+        _check_splits_match(parts.train, parts.test, name)
 
 
-def _encode(division: Division, words: Words, known: Preparation | None, *, categorical: bool) -> Division:
+def _encode(division: DataSplits, words: Words, known: Preparation | None, *, categorical: bool) -> DataSplits:
     """Encode categorical columns and missing values."""
     encoding = (
         known.encoding if known else fit_encoding(division.train, words, division.columns, categorical=categorical)
     )
     notes = [] if known else described(encoding)
-    for sentence in notes:
-        notice(sentence)
-    division = division.each(partial(encoded, words=words, encoding=encoding))
+    for message in notes:
+        notice(message)
+    division = division.map_splits(partial(encoded, words=words, encoding=encoding))
     return replace(
         division, encoding=encoding, kind="table", image_shape=None, shape=None, notes=(*division.notes, *notes)
     )
 
 
-def _subsampled(train: Examples, fraction: float, seed: int) -> Examples:
+def _subsample(train: Examples, fraction: float, seed: int) -> Examples:
     if not 0 < fraction <= 1:
-        raise UsageError(f"{flag('subsample')} is {fraction}: give a part of the examples, such as 0.1.")
+        raise UsageError(f"{flag('subsample')} must be above 0 and at most 1, got {fraction}.")
     if fraction == 1:
         return train
     if isinstance(train, Asked) and not train.divisible:
-        raise UsageError(f"{flag('subsample')} does not go with a stream, or a sampler of your own: leave it out.")
-    some = split(train, seed, fraction, _SAMPLE_STREAM)[1]
-    notice(f"{len(some):,} of the {len(train):,} training examples are used.")
-    return some
+        raise UsageError(f"{flag('subsample')} cannot be used with an IterableDataset or a custom sampler. Remove it.")
+    subset = split(train, seed, fraction, _SAMPLE_STREAM)[1]
+    notice(f"Using {len(subset):,} of the {len(train):,} training examples.")
+    return subset
 
 
-def watched(dataset: Dataset, fraction: float, seed: int) -> Dataset:
-    """`dataset` with a validation part beside its test part: `fraction` of the training examples, chosen by `seed`.
+def with_validation_split(dataset: Dataset, fraction: float, seed: int) -> Dataset:
+    """Return `dataset` with a random `fraction` of its training examples moved to a validation set.
 
-    They are those that `load` holds out. All are scaled alike already, by the training examples with these among them.
+    The same examples are chosen as by `load` with this `validation_fraction` and `seed`. The test set is unchanged. The
+    scaling is not fitted again, so it still reflects the validation examples.
 
     Raises:
-        UsageError, DataError: as `split`; or the examples are a stream's, or drawn by a sampler.
+        UsageError: `fraction` is not between 0 and 1, or the data come from an `IterableDataset` or a custom sampler.
+        DataError: There are fewer than two training examples.
     """
     if isinstance(dataset.train, Asked) and not dataset.train.divisible:
         raise UsageError(
-            f"{flag('patience')} and {flag('keep')} best hold training examples out, which a stream, or a sampler of "
-            "your own, does not allow: leave them out."
+            f"{flag('patience')} and {flag('keep')} best need a validation set, which cannot be split from an "
+            "IterableDataset or a DataLoader with a custom sampler. Remove these options."
         )
     train, validation = split(dataset.train, seed, fraction, _VALIDATION_STREAM)
     return replace(dataset, train=train, validation=validation)
 
 
+watched = with_validation_split  # deprecated
+
+
 def split(examples: Examples, seed: int, fraction: float, stream: int = _SPLIT_STREAM) -> tuple[Examples, Examples]:
-    """A random split into training and held-out part that depends on `seed` alone; both keep the order of the rows."""
-    held = "test" if stream == _SPLIT_STREAM else "validation"
+    """Split `examples` at random into a training set and a held-out set, both in the original row order.
+
+    The split depends only on `seed`, the RNG `stream` and the sizes.
+    """
+    held_out_name = "test" if stream == _SPLIT_STREAM else "validation"
     if not 0 < fraction < 1:
-        raise UsageError(f"the {held} fraction is {fraction}: it must be above 0 and below 1.")
+        raise UsageError(f"The {held_out_name} fraction must be above 0 and below 1, got {fraction}.")
     n = len(examples)
     if n < 2:
-        raise DataError(f"the data has {n} example: a training and a {held} part need at least 2.")
+        raise DataError(
+            f"Cannot split {n} example into a training and a {held_out_name} set. Provide at least 2 examples."
+        )
     held_out = min(max(1, round(n * fraction)), n - 1)
     examples = replace(examples, origin=examples.origin or indices(n))
     order = torch.randperm(n, generator=generator(stream, seed))
@@ -266,7 +284,7 @@ def split(examples: Examples, seed: int, fraction: float, stream: int = _SPLIT_S
 
 
 def _select(examples: Examples, rows: Tensor) -> Examples:
-    if not examples.mapped and examples.features.nbytes <= _COPIED_BYTES:
+    if not examples.mapped and examples.features.nbytes <= _MAX_COPY_BYTES:
         return examples.subset(rows)
     labels = None if examples.labels is None else examples.labels[rows]
     origin = examples.origin and examples.origin.select(rows)
@@ -281,24 +299,24 @@ def _count_classes(parts: Parts, classes: int | None, name: str) -> int:
     labels = [part.labels for part in both if part.labels is not None and len(part.labels)]
     if not labels or parts.train.has_targets:
         if classes is not None:
-            raise UsageError(f"{classes} classes were asked for, but {name} has no labels: leave classes out.")
+            raise UsageError(f"Got classes={classes}, but {name} has no class labels. Remove the classes option.")
         return 0
     if names := parts.class_names:
         if classes not in (None, len(names)):
-            raise UsageError(f"{classes} classes were asked for, but {name} has {named(names)}.")
+            raise UsageError(f"Got classes={classes}, but {name} has {named(names)}. Correct or remove the option.")
         return len(names)
     return classes if classes is not None else max(1, max(int(label.max()) for label in labels) + 1)
 
 
-def _check_both(train: Examples, test: Examples, name: str) -> None:
+def _check_splits_match(train: Examples, test: Examples, name: str) -> None:
     if (train.labels is None) != (test.labels is None):
         with_labels, without = ("test", "training") if train.labels is None else ("training", "test")
         raise DataError(
-            f"the {with_labels} part of {name} has labels but the {without} part has none: "
-            "give labels to both or to neither."
+            f"The {with_labels} set of {name} has labels, but the {without} set has none. "
+            "Provide labels for both or for neither."
         )
     if train.width != test.width:
         raise DataError(
-            f"{name} has {train.width} features in its training part but {test.width} in its test part: "
-            "both need the same features."
+            f"The training set of {name} has {train.width} features, but the test set has {test.width}. "
+            "Provide the same features in both."
         )

@@ -1,4 +1,4 @@
-"""How a table's words and gaps become numbers: fitted to the training part, and done alike to all later rows."""
+"""One-hot encoding of categorical columns and imputation of missing values, fitted to the training set."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -14,18 +14,18 @@ from anabranch.utils.notices import notice
 MOST_CATEGORIES = 100
 
 Words = Mapping[int, Sequence[str]]
-"""By the number of a column, the words that its values 0, 1, 2, … stand for; "" is a gap."""
+"""Category names by column index. A column's values 0, 1, 2, … index its names, and "" marks a missing value."""
 
 
 @dataclass(frozen=True)
 class Column:
-    """What is done to one.
+    """The fitted encoding of one table column.
 
     Attributes:
-        name: as sentences have it.
-        categories: of a column of words: each gets an input that is 1 or 0. Any other word has 0 in all.
-        fill: of a column of numbers: what a gap becomes, the median.
-        indicator: whether a further input is 1 where there was a gap.
+        name: Name of the column in messages.
+        categories: Categories of a categorical column, each with a one-hot input. Other values give all zeros.
+        fill: Value that replaces missing values in a numeric column: the training median.
+        indicator: Whether an extra input is 1 where the value was missing.
     """
 
     name: str
@@ -35,7 +35,7 @@ class Column:
 
     @property
     def groups(self) -> list[int]:
-        """Its inputs, as groups of Potts units."""
+        """Sizes of the groups of Potts (softmax) units that the encoded column occupies."""
         return [len(self.categories)] if self.categories else [1] * (1 + self.indicator)
 
 
@@ -43,65 +43,86 @@ Encoding = tuple[Column, ...]
 
 
 def fit_encoding(train: Examples, words: Words, names: Sequence[str], *, categorical: bool = False) -> Encoding:
-    """For rows in which gaps are NaN, and `words` are numbered; `categorical` whole numbers are words, too."""
+    """Fit an encoding for each column of the training examples.
+
+    Missing values must be NaN, and text columns must hold indices into their category names. With `categorical`,
+    integer columns are also one-hot encoded, unless they hold only 0 and 1.
+    """
     x, columns = (train.features if train.rows is None else train.features[train.rows]).numpy(), []
-    for at, values in enumerate(x.T):
-        name, gaps = names[at] if names else f"feature {at + 1}", np.isnan(values)
-        whole = categorical and (values[~gaps] % 1 == 0).all() and not np.isin(values, (0, 1)).all()
-        if at in words or whole:
-            own, numbers = _as_words(torch.tensor(values), words.get(at))
-            codes, counts = np.unique(numbers.numpy(), return_counts=True)
+    for index, values in enumerate(x.T):
+        name, missing = names[index] if names else f"feature {index + 1}", np.isnan(values)
+        is_integer = categorical and (values[~missing] % 1 == 0).all() and not np.isin(values, (0, 1)).all()
+        if index in words or is_integer:
+            categories, row_codes = _factorize(torch.tensor(values), words.get(index))
+            codes, counts = np.unique(row_codes.numpy(), return_counts=True)
             frequent = codes[np.argsort(-counts, kind="stable")[:MOST_CATEGORIES]]
-            columns.append(Column(name, sorted(own[code] for code in frequent)))
+            columns.append(Column(name, sorted(categories[code] for code in frequent)))
         else:
-            columns.append(Column(name, (), 0.0 if gaps.all() else float(np.nanmedian(values)), bool(gaps.any())))
+            columns.append(Column(name, (), 0.0 if missing.all() else float(np.nanmedian(values)), bool(missing.any())))
     return tuple(columns)
 
 
 def described(encoding: Encoding) -> list[str]:
-    """In sentences."""
-    counts = {one.name: f"{sum(map(bool, one.categories))}{', and gaps' * ('' in one.categories)}" for one in encoding}
-    words = listed([f"'{one.name}' ({counts[one.name]})" for one in encoding if one.categories])
-    gaps = listed([f"'{one.name}' ({one.fill:.4g})" for one in encoding if one.indicator])
-    said = [f"each word becomes an input of its own (one-hot) in {words}."] if words else []
-    return said + ([f"gaps get the median, and an input that marks them, in {gaps}."] if gaps else [])
+    """Return messages that list the one-hot encoded columns and the imputed columns."""
+    counts = {
+        column.name: f"{sum(map(bool, column.categories))} categories{' and missing' * ('' in column.categories)}"
+        for column in encoding
+    }
+    one_hot = listed([f"'{column.name}' ({counts[column.name]})" for column in encoding if column.categories])
+    imputed = listed([f"'{column.name}' ({column.fill:.4g})" for column in encoding if column.indicator])
+    messages = [f"Categorical columns are one-hot encoded: {one_hot}."] if one_hot else []
+    if imputed:
+        messages.append(f"Missing values are replaced by the median and marked by an indicator input: {imputed}.")
+    return messages
 
 
 def encoded(examples: Examples, words: Words, encoding: Encoding) -> Examples:
-    """With inputs in place of columns; what `encoding` has not foreseen is said."""
+    """Apply `encoding` to the features, and warn about unknown categories and unexpected missing values."""
     x = (examples.features if examples.rows is None else examples.features[examples.rows]).to(torch.float64, copy=True)
-    for at, column in enumerate(encoding):
+    for index, column in enumerate(encoding):
         if column.categories:
-            own, codes = _as_words(x[:, at], words.get(at))
-            x[:, at] = torch.tensor(_numbered(own, column.categories))[codes]
-            if len(strange := codes[x[:, at] < 0]):
-                word = own[int(strange[0])]
+            categories, codes = _factorize(x[:, index], words.get(index))
+            x[:, index] = torch.tensor(_match_categories(categories, column.categories))[codes]
+            if len(unknown := codes[x[:, index] < 0]):
+                example = categories[int(unknown[0])]
                 notice(
-                    f"'{column.name}' has words that are new or rare, such as '{word}': they count as none of its own."
+                    f"Column '{column.name}' has new or rare categories, such as '{example}'. "
+                    "They are encoded as zeros."
                 )
-        elif not column.indicator and bool(x[:, at].isnan().any()):
-            notice(f"'{column.name}' has gaps, which training had not: they get its median, {column.fill:.4g}.")
+        elif not column.indicator and bool(x[:, index].isnan().any()):
+            notice(
+                f"Column '{column.name}' has missing values, but had none in training. They are replaced by the "
+                f"training median, {column.fill:.4g}."
+            )
     return replace(examples, features=torch.cat(list(map(Encoder(encoding), torch.split(x, CHUNK_ROWS)))), rows=None)
 
 
-def _as_words(values: Tensor, words: Sequence[str] | None) -> tuple[Sequence[str], Tensor]:
-    """The words of a column, and which each row has; without `words` they are its numbers, written out."""
-    if words is not None:
-        return words, values.long()
+def _factorize(values: Tensor, names: Sequence[str] | None) -> tuple[Sequence[str], Tensor]:
+    """Return a column's category names and each row's category index. Without `names`, each number is a category."""
+    if names is not None:
+        return names, values.long()
     distinct, codes = np.unique(values.double().numpy(), return_inverse=True)
-    return ["" if np.isnan(one) else str(one).removesuffix(".0") for one in distinct.tolist()], torch.from_numpy(codes)
+    return ["" if np.isnan(value) else str(value).removesuffix(".0") for value in distinct.tolist()], torch.from_numpy(
+        codes
+    )
 
 
-def _numbered(words: Sequence[str], categories: Sequence[str]) -> list[int]:
-    """The category of each word, or -1. A spreadsheet makes TRUE of True, and 7 of 07."""
+def _match_categories(names: Sequence[str], categories: Sequence[str]) -> list[int]:
+    """Return the index in `categories` of each name in `names`, or -1 if it is unknown.
+
+    Differences in case and leading zeros are tolerated, because spreadsheets turn True into TRUE and 07 into 7.
+    """
     known = {name.lstrip("0") or "0": number for number, name in enumerate(categories) if name.isdecimal()}
     known |= {name.casefold(): number for number, name in enumerate(categories)}
     known |= {name: number for number, name in enumerate(categories)}
-    return [known.get(word, known.get(word.casefold(), -1)) for word in words]
+    return [known.get(text, known.get(text.casefold(), -1)) for text in names]
 
 
 class Encoder(nn.Module):
-    """[n, columns] to [n, inputs]. A word is given as the number of its category, and a gap among numbers as NaN."""
+    """Module that one-hot encodes and imputes table rows [n, columns] into model inputs [n, inputs].
+
+    Categorical values are passed as category indices, and missing numeric values as NaN.
+    """
 
     source: Tensor
     category: Tensor
@@ -111,8 +132,8 @@ class Encoder(nn.Module):
     def __init__(self, encoding: Encoding) -> None:
         super().__init__()
         inputs = [
-            (at, category, marks, column.fill)
-            for at, column in enumerate(encoding)
+            (index, category, marks, column.fill)
+            for index, column in enumerate(encoding)
             for category in range(len(column.categories)) or [-1]
             for marks in (False, True)[: 1 + column.indicator]
         ]
@@ -121,7 +142,7 @@ class Encoder(nn.Module):
             self.register_buffer(name, torch.tensor(values, dtype=dtype))
 
     def forward(self, x: Tensor) -> Tensor:
-        """The inputs."""
+        """Encode rows [n, columns] as model inputs [n, inputs]."""
         x = x.index_select(1, self.source)
         numbers = torch.where(self.marks, x.isnan().to(x.dtype), torch.where(x.isnan(), self.fill, x))
         return torch.where(self.category >= 0, (x == self.category).to(x.dtype), numbers)

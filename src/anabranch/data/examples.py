@@ -1,4 +1,4 @@
-"""Features and labels that lie somewhere, in memory or in a mapped file, and how to read rows of them."""
+"""The `Examples` class: features and labels in memory or in a memory-mapped file, read in batches."""
 
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
@@ -14,11 +14,11 @@ from anabranch.errors import DataError
 from anabranch.kernels import Array, Memory, gather_scaled
 from anabranch.types import Batch
 
-# Features that identify things, such as tokens or categories. They have no magnitude and are never scaled.
-
-
 IdType = Literal["int64", "int32", "int16", "int8", "uint8", "float"]
-"""The dtype in which a module takes its ids. "float" is the dtype of the run: the module converts ids itself."""
+"""The dtype in which a module takes ids: features such as tokens or category indices, which are never scaled.
+
+"float" means the dtype of the run, for a module that converts the ids itself.
+"""
 
 
 def cast_ids(stored: Tensor, ids: IdType, dtype: torch.dtype) -> Tensor:
@@ -36,7 +36,7 @@ def cast_ids(stored: Tensor, ids: IdType, dtype: torch.dtype) -> Tensor:
 
 
 CHUNK_ROWS = 4096
-FLOAT32_LIMIT_BYTES = 1 << 30  # narrower data that would grow beyond this as float32 keeps its own type
+FLOAT32_LIMIT_BYTES = 1 << 30  # Narrow dtypes are kept if the data would exceed this size as float32.
 
 
 class Rows(Protocol):
@@ -45,11 +45,11 @@ class Rows(Protocol):
     def __len__(self) -> int: ...
 
     def take(self, index: Tensor, dtype: torch.dtype) -> Batch:
-        """The examples at `index` [batch] int64."""
+        """Return the examples at `index` ([batch], int64)."""
         ...
 
     def chunks(self, size: int, dtype: torch.dtype) -> Iterator[Batch]:
-        """All examples in order, at most `size` at a time."""
+        """Yield all examples in order, in batches of at most `size`."""
         ...
 
 
@@ -63,23 +63,38 @@ def _one() -> Tensor:
 
 @dataclass(frozen=True, eq=False)
 class Examples:
-    """Rows of features with their labels; the value of a row is `features * scale + shift`.
+    """Rows of features with their labels. The model sees each row as `features * scale + shift`.
 
-    Build with `in_memory` for data that fits; use the constructor for data that stays as it is.
+    Use `in_memory` to scale data that fit in memory once. The constructor keeps the features as they are stored.
+
+    Attributes:
+        features: Stored features [stored rows, features] of any real dtype, possibly memory-mapped.
+        labels: Class indices ([n], int64), regression targets [n, …], or None.
+        scale: Factor applied to the features ([] or [features], float64).
+        shift: Offset added after scaling ([] or [features], float64).
+        mapped: Whether the features are in a file and have not been checked for NaN and infinite values yet.
+        rows: Indices ([n], int64) of the rows of `features` that belong to this set. None means all rows.
+        shape: Shape of one example in a batch, such as (channels, height, width). None means a flat row.
+        uncounted: Whether the labels are targets for a custom loss even if they are integers, such as masks or
+            labels with -100 for ignored positions.
+        origin: Location of each example in its source. None means the row order of an array.
+        weights: Weight of each example in the loss ([n], float64).
+        ids: Dtype in which batches hold the features, unscaled, if they are ids such as tokens.
+        max_batch: Maximum number of examples in one forward pass of a user's module. None for built-in models.
     """
 
-    features: Tensor  # [stored, features], any real type; possibly memory-mapped
-    labels: Tensor | None = None  # [n] int64: classes; or [n, …]: targets
-    scale: Tensor = field(default_factory=_one)  # [] or [features] float64
-    shift: Tensor = field(default_factory=_zero)  # [] or [features] float64
-    mapped: bool = False  # the features lie in a file that nobody has read through yet
-    rows: Tensor | None = None  # [n] int64: the rows of `features` that belong to this part; None: all of them
-    shape: tuple[int, ...] | None = None  # of one example in a batch, such as (channels, height, width); None: a row
-    uncounted: bool = False  # the labels are targets, though they may be integers: masks, or -100 for none
-    origin: Origin | None = None  # where they are stored; None: in the order of an array
-    weights: Tensor | None = None  # [n] float64, in the loss
-    ids: IdType | None = None  # the features are ids, which batches hold unscaled in this dtype
-    max_batch: int | None = None  # examples in one forward pass of a user's module; None: the model is built in
+    features: Tensor
+    labels: Tensor | None = None
+    scale: Tensor = field(default_factory=_one)
+    shift: Tensor = field(default_factory=_zero)
+    mapped: bool = False
+    rows: Tensor | None = None
+    shape: tuple[int, ...] | None = None
+    uncounted: bool = False
+    origin: Origin | None = None
+    weights: Tensor | None = None
+    ids: IdType | None = None
+    max_batch: int | None = None
 
     def __len__(self) -> int:
         return int((self.features if self.rows is None else self.rows).shape[0])
@@ -91,38 +106,40 @@ class Examples:
 
     @property
     def has_targets(self) -> bool:
-        """Whether the labels are what a loss of the user's own is given, and no classes."""
+        """Whether the labels are targets for a regression or a custom loss rather than class indices."""
         return self.labels is not None and (self.uncounted or self.labels.is_floating_point())
 
     def take(self, index: Tensor, dtype: torch.dtype = torch.float32) -> Batch:
-        """The examples at `index` [batch] int64, in that order: one gather, then converted to `dtype` and scaled.
+        """Return the examples at `index` ([batch], int64) in that order, converted to `dtype` and scaled.
 
         Raises:
-            DataError: memory-mapped features hold a NaN or an infinite value in one of these rows.
+            DataError: The features are memory-mapped, and one of these rows has a NaN or an infinite value.
         """
         rows = self._rows(index)
         x = self._bytes(rows, dtype) if self._stores_bytes else self._values(self.features.index_select(0, rows), dtype)
         if self.mapped:
-            check_finite(x, rows, "the mapped data")
+            check_finite(x, rows, "the memory-mapped data")
         return Batch(
             self._shaped(x), None if self.labels is None else self._targets(self.labels.index_select(0, index), dtype)
         )
 
     def chunks(self, size: int = CHUNK_ROWS, dtype: torch.dtype = torch.float32) -> Iterator[Batch]:
-        """All examples in order, at most `size` at a time. Batches may be views of the data: do not write to them.
+        """Yield all examples in order, in batches of at most `size`.
+
+        Batches may be views of the data, so do not modify them.
 
         Raises:
-            DataError: as `take`.
+            DataError: The features are memory-mapped and contain a NaN or an infinite value.
         """
         for start in range(0, len(self), size):
             stop = min(start + size, len(self))
             yield self.take(torch.arange(start, stop), dtype) if self.mapped else self._view(start, stop, dtype)
 
     def subset(self, index: Tensor) -> "Examples":
-        """The examples at `index` [k] int64, copied into memory in their own type (for one worker's shard).
+        """Copy the examples at `index` ([k], int64) into memory in their stored dtype, for example as a worker's shard.
 
         Raises:
-            DataError: as `take`.
+            DataError: The features are memory-mapped, and one of these rows has a NaN or an infinite value.
         """
         rows = self._rows(index)
         labels = None if self.labels is None else self.labels.index_select(0, index)
@@ -134,7 +151,7 @@ class Examples:
         )
         if self.mapped:
             for start, batch in zip(range(0, len(rows), CHUNK_ROWS), copied.chunks(), strict=True):
-                check_finite(batch.x.flatten(1), rows[start : start + CHUNK_ROWS], "the mapped data")
+                check_finite(batch.x.flatten(1), rows[start : start + CHUNK_ROWS], "the memory-mapped data")
         return copied
 
     def _rows(self, index: Tensor) -> Tensor:
@@ -187,10 +204,11 @@ class Examples:
 def in_memory(
     features: Tensor, labels: Tensor | None, scale: Tensor, shift: Tensor, dtype: torch.dtype = torch.float32
 ) -> Examples:
-    """Features [n, features] converted to `dtype` and scaled once and for all, so that `take` only gathers.
+    """Return `Examples` with the features [n, features] scaled and converted to `dtype` once, so `take` only gathers.
 
-    `scale` and `shift` are [] or [features] float64. Bytes stay bytes: to gather them takes a quarter of the memory's
-    time, which pays for the scaling. So do other narrow types that would take more than `FLOAT32_LIMIT_BYTES`.
+    `scale` and `shift` are float64, [] or [features]. uint8 features are kept and scaled per batch, because gathering
+    them needs a quarter of the memory bandwidth, which outweighs the scaling. Other narrow dtypes are kept if they
+    would exceed `FLOAT32_LIMIT_BYTES` as float32.
     """
     if features.dtype == torch.uint8 or (features.element_size() < 4 and features.numel() * 4 > FLOAT32_LIMIT_BYTES):
         return Examples(features, labels, scale, shift)
@@ -203,22 +221,25 @@ def in_memory(
     return Examples(values, labels)
 
 
-def check_finite(x: Tensor, rows: Tensor | None, what: str) -> None:
-    """Refuse NaN and infinite values in `x` [n, features]; `rows` [n] are the rows' numbers, None for 0, 1, 2 ..."""
+def check_finite(x: Tensor, rows: Tensor | None, data_name: str) -> None:
+    """Raise `DataError` if `x` [n, features] has a NaN or an infinite value.
+
+    `rows` [n] gives the row numbers to report. None means 0, 1, 2, …
+    """
     if not x.is_floating_point():
         return
-    # isfinite takes temporary memory of the size of its argument, hence chunks.
+    # Work in chunks, because isfinite allocates a temporary of the size of its argument.
     for start in range(0, len(x), CHUNK_ROWS):
         chunk = x[start : start + CHUNK_ROWS]
         finite = torch.isfinite(chunk)
         if not bool(finite.all()):
             first = int((~finite).any(1).nonzero()[0, 0])
             row = start + first if rows is None else int(rows[start + first])
-            raise _not_finite(row, float(chunk[first][~finite[first]][0]), what)
+            raise _not_finite_error(row, float(chunk[first][~finite[first]][0]), data_name)
 
 
-def _not_finite(row: int, value: float, what: str) -> DataError:
+def _not_finite_error(row: int, value: float, data_name: str) -> DataError:
     return DataError(
-        f"row {row} of {what} holds the value {value}: "
-        "every feature must be a finite float32 number, so repair or remove that row."
+        f"Row {row} of {data_name} contains {value}, but all values must be finite float32 numbers. "
+        "Fix or remove that row."
     )

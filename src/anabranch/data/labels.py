@@ -1,7 +1,7 @@
 """Class labels, regression targets and sample weights.
 
-Where whole numbers begin with 0 or 1 the classes are all numbers up to the highest, whether each occurs or not; else
-they are those that occur, in ascending order. Classes that are text are in alphabetical order.
+If integer labels start at 0 or 1, every integer up to the largest label is a class, whether it occurs or not. Otherwise
+the classes are the labels that occur, in ascending order. Text labels are sorted alphabetically.
 """
 
 from collections import Counter
@@ -21,44 +21,50 @@ from anabranch.utils.notices import notice
 
 
 def bare(text: str) -> str:
-    """A name without capitals, blanks and full stops, in which files differ that mean the same."""
+    """Normalize a name for fuzzy matching: lowercase it and keep only letters, digits and the signs `<>=+-`."""
     return "".join(letter for letter in normalize("NFKC", text).casefold() if letter.isalnum() or letter in "<>=+-")
 
 
-def written_otherwise(strange: Sequence[str], names: Sequence[str]) -> dict[str, str]:
-    """For each strange text the only one of `names` that it must be, if there is one."""
-    found = [bare(name) for name in names]
-    return {text: names[found.index(bare(text))] for text in strange if bare(text) and found.count(bare(text)) == 1}
+def written_otherwise(unknown: Sequence[str], names: Sequence[str]) -> dict[str, str]:
+    """Map each unknown string to the entry of `names` that equals it after normalization, if exactly one does."""
+    normalized = [bare(name) for name in names]
+    return {
+        text: names[normalized.index(bare(text))]
+        for text in unknown
+        if bare(text) and normalized.count(bare(text)) == 1
+    }
 
 
 def places(wanted: Sequence[str], names: Sequence[str]) -> list[int | None]:
-    """Where each `wanted` name is among `names`, however it is written there; None where it is not."""
-    keys, others = _told_apart(wanted), _told_apart(names)
-    found = {name: place for place, name in enumerate(others)}
-    otherwise = written_otherwise([key for key in keys if key not in found], list(found.keys() - set(keys)))
-    if len(set(otherwise.values())) == len(otherwise):
-        found |= {key: found[other] for key, other in otherwise.items()}
-    return [found.get(key) for key in keys]
+    """Return the index in `names` of each `wanted` name, or None, tolerating differences in case and punctuation."""
+    keys, others = _make_unique(wanted), _make_unique(names)
+    index_by_name = {name: index for index, name in enumerate(others)}
+    fuzzy_matches = written_otherwise(
+        [key for key in keys if key not in index_by_name], list(index_by_name.keys() - set(keys))
+    )
+    if len(set(fuzzy_matches.values())) == len(fuzzy_matches):
+        index_by_name |= {key: index_by_name[other] for key, other in fuzzy_matches.items()}
+    return [index_by_name.get(key) for key in keys]
 
 
-def _told_apart(names: Sequence[str]) -> list[str]:
-    """The second and later ones of the same name with their number."""
-    seen, apart = Counter[str](), list[str]()
+def _make_unique(names: Sequence[str]) -> list[str]:
+    """Make names unique by appending a counter to each repetition."""
+    seen, unique = Counter[str](), list[str]()
     for name in names:
-        apart.append(f"{name}\0{seen[name]}" if seen[name] else name)
+        unique.append(f"{name}\0{seen[name]}" if seen[name] else name)
         seen[name] += 1
-    return apart
+    return unique
 
 
-SURE_CLASSES = 1000  # as many as ImageNet has: so many are believed, however few the examples
-_NO_LABEL = ("", "nan", "<NA>", "NaT")  # what NumPy and pandas make a text of where there is none
-_NAMED = 12  # classes that a sentence lists
-_MOST_NAMED = 100_000
+SURE_CLASSES = 1000  # Up to ImageNet's number of classes is accepted, however few examples there are.
+_NO_LABEL = ("", "nan", "<NA>", "NaT")  # Missing values as NumPy and pandas convert them to strings.
+_MAX_LISTED_CLASSES = 12
+_MAX_CLASS_NAMES = 100_000
 
 
 @dataclass(frozen=True, eq=False)
 class Numbered:
-    """Labels [n] int64 of each part, and what the data call the classes 0, 1, 2, …"""
+    """Class indices ([n], int64) for each split, and the original name of each class."""
 
     parts: tuple[Tensor, ...]
     names: tuple[str, ...]
@@ -66,204 +72,217 @@ class Numbered:
 
 def number(
     parts: Sequence[Array],
-    whats: Sequence[str],
+    part_names: Sequence[str],
     name: str,
     classes: int | None = None,
     *,
     own_numbers: bool = False,
 ) -> Numbered:
-    """Number the classes of all parts alike.
+    """Convert the labels of all splits to class indices, with one numbering for all of them.
 
     Args:
-        parts: labels, each [n], [n, 1], or one-hot [n, classes].
-        whats: what they are, for messages.
-        name: of the data.
-        classes: how many there are, if the user knows: then labels below that are the classes' own numbers.
-        own_numbers: so are all that are whole and not below zero, whether there are such as 0 or not.
+        parts: Labels of each split: [n], [n, 1], or one-hot [n, classes].
+        part_names: Name of each split's label array in messages.
+        name: Name of the dataset in messages.
+        classes: Number of classes, if the user gave it. Labels that all lie in [0, classes) are then used unchanged.
+        own_numbers: Whether non-negative integer labels are used unchanged, even if they do not start at 0.
     """
-    found = [plain(part, what) for part, what in zip(parts, whats, strict=True)]
-    if any(values.dtype.kind == "U" for values in found):
-        names = tuple(sorted({str(text) for values in found for text in np.unique(values).tolist()}))
-        _tell_alike(names, name)
-        return Numbered(tuple(as_learnt(values, names, name) for values in found), names)
-    every = np.concatenate(found) if found else np.zeros(0, np.int64)
-    if not len(every):
-        return Numbered(tuple(map(torch.from_numpy, found)), ())
-    low, high = int(every.min()), int(every.max())
+    parsed = [plain(part, part_name) for part, part_name in zip(parts, part_names, strict=True)]
+    if any(values.dtype.kind == "U" for values in parsed):
+        names = tuple(sorted({str(text) for values in parsed for text in np.unique(values).tolist()}))
+        _warn_similar_classes(names, name)
+        return Numbered(tuple(as_learnt(values, names, name) for values in parsed), names)
+    all_labels = np.concatenate(parsed) if parsed else np.zeros(0, np.int64)
+    if not len(all_labels):
+        return Numbered(tuple(map(torch.from_numpy, parsed)), ())
+    low, high = int(all_labels.min()), int(all_labels.max())
     if classes is not None and low >= 0 and high < classes:
-        return Numbered(tuple(map(torch.from_numpy, found)), numbers(0, classes))
+        return Numbered(tuple(map(torch.from_numpy, parsed)), numbers(0, classes))
     if low in (0, 1) or (own_numbers and low > 0):
         first = 0 if own_numbers else low
-        return Numbered(tuple(torch.from_numpy(x - first) for x in found), numbers(first, high + 1 - first))
-    distinct = np.unique(every)
-    if len(distinct) > SURE_CLASSES and 2 * len(distinct) > len(every):
+        return Numbered(tuple(torch.from_numpy(x - first) for x in parsed), numbers(first, high + 1 - first))
+    distinct = np.unique(all_labels)
+    if len(distinct) > SURE_CLASSES and 2 * len(distinct) > len(all_labels):
         raise DataError(
-            f"{name} has {len(every):,} examples with {len(distinct):,} different labels: these are no classes; say "
-            f"which column or array has the labels by {flag('labels')}; for a regression, use "
+            f"Found {len(distinct):,} distinct labels in the {len(all_labels):,} examples of {name}, which is too many "
+            f"for classification. Select the label column or array with {flag('labels')}, or use "
             f"{flag('problem', 'regression')}."
         )
-    return Numbered(tuple(torch.from_numpy(np.searchsorted(distinct, x)) for x in found), tuple(map(str, distinct)))
+    return Numbered(tuple(torch.from_numpy(np.searchsorted(distinct, x)) for x in parsed), tuple(map(str, distinct)))
 
 
 def check_number(classes: int, examples: int, high: int, name: str) -> None:
-    """Refuse labels that are years or keys: a model gets an output for every number up to the highest."""
+    """Raise `DataError` if labels look like years or ids, because a model gets an output per integer up to `high`."""
     if classes > max(examples, SURE_CLASSES):
         raise DataError(
-            f"{name} has labels up to {high:,}, but only {examples:,} examples: number the classes from 0, "
-            f"or say how many there are: {flag('classes')}, or anabranch.data.load(…, classes=…); for a regression, "
-            f"use {flag('problem', 'regression')}."
+            f"The labels of {name} go up to {high:,}, but there are only {examples:,} examples. Number the classes "
+            f"from 0, or set their count with {flag('classes')} or anabranch.data.load(…, classes=…). For a "
+            f"regression, use {flag('problem', 'regression')}."
         )
 
 
 def known(parts: Sequence[Array], names: Sequence[str], name: str) -> Numbered:
-    """Plain labels of all parts, numbered as a run has learnt its classes."""
+    """Convert the labels of all splits to indices into `names`, the classes of a trained model."""
     return Numbered(tuple(as_learnt(part, names, name) for part in parts), tuple(names) if parts else ())
 
 
-def as_learnt(values: Array, names: Sequence[str], what: str) -> Tensor:
-    """Plain labels as the numbers of the classes of these `names`."""
+def as_learnt(values: Array, names: Sequence[str], data_name: str) -> Tensor:
+    """Convert labels from `parse_labels` to indices into `names`, the classes of a trained model."""
     distinct, inverse = np.unique(values, return_inverse=True)
     texts = [str(value) for value in distinct.tolist()]
     known = {text: number for number, text in enumerate(names)}
-    if not set(texts) <= known.keys() and (moved := _counted_otherwise(distinct, names)):
+    if not set(texts) <= known.keys() and (shifted := _shifted_class_names(distinct, names)):
         notice(
-            f"{what} counts its classes from {min(texts, key=int)}, but they were learnt from {names[0]} on: "
-            f"{moved[0]} is taken for {names[0]}, and so on."
+            f"The labels of {data_name} start at {min(texts, key=int)}, but the training labels started at {names[0]}. "
+            f"Label {shifted[0]} is treated as {names[0]}, and so on."
         )
-        known = {text: number for number, text in enumerate(moved)}
-    known |= _differently_written([text for text in texts if text not in known], names, what)
-    strange = next((text for text in texts if text not in known), None)
-    if strange is not None:
-        all_of_them = ", ".join(names) if len(names) <= _NAMED else f"{names[0]} to {names[-1]}"
-        raise DataError(f"{what} has the label '{strange}', which is no class that was learnt: {all_of_them}.")
+        known = {text: number for number, text in enumerate(shifted)}
+    known |= _match_misspelled_labels([text for text in texts if text not in known], names, data_name)
+    unknown = next((text for text in texts if text not in known), None)
+    if unknown is not None:
+        class_list = ", ".join(names) if len(names) <= _MAX_LISTED_CLASSES else f"{names[0]} to {names[-1]}"
+        raise DataError(f"Unknown label '{unknown}' in {data_name}. The model was trained on the classes {class_list}.")
     return torch.from_numpy(np.array([known[text] for text in texts], np.int64)[inverse])
 
 
-def _tell_alike(names: Sequence[str], what: str) -> None:
-    """Say so where two classes may be one."""
+def _warn_similar_classes(names: Sequence[str], data_name: str) -> None:
+    """Warn about class names that differ only in case, spacing or punctuation."""
     first = dict[str, str]()
     for name in names:
         if (other := first.setdefault(bare(name), name)) != name and bare(name):
-            notice(f"{what} has the classes '{other}' and '{name}': write them alike, if they are one.")
+            notice(
+                f"Found similar classes '{other}' and '{name}' in {data_name}. If they are one class, use one spelling."
+            )
 
 
-def _differently_written(strange: Sequence[str], names: Sequence[str], what: str) -> dict[str, int]:
-    """Which class each label that is none must be."""
-    found = written_otherwise(strange, names)
-    for text, name in found.items():
-        notice(f"{what}: the label '{text}' is taken for '{name}'.")
-    return {text: names.index(name) for text, name in found.items()}
+def _match_misspelled_labels(unknown: Sequence[str], names: Sequence[str], data_name: str) -> dict[str, int]:
+    """Map unknown labels to the indices of classes that differ only in case or punctuation, with a warning for each."""
+    matches = written_otherwise(unknown, names)
+    for text, name in matches.items():
+        notice(f"The label '{text}' in {data_name} is treated as '{name}'.")
+    return {text: names.index(name) for text, name in matches.items()}
 
 
-def _counted_otherwise(values: Array, names: Sequence[str]) -> tuple[str, ...] | None:
-    """The classes 0 to K-1 as another file calls them that counts from 1, or the classes 1 to K, from 0."""
+def _shifted_class_names(values: Array, names: Sequence[str]) -> tuple[str, ...] | None:
+    """Return the class `names` shifted by one if `values` count from 1 and `names` from 0, or vice versa; else None."""
     first, count = names[0] if names else "", len(names)
     if values.dtype.kind == "U" or first not in ("0", "1") or tuple(names) != numbers(int(first), count):
         return None
     other = 1 - int(first)
-    edge = other * count  # a label that only this way of counting has: 0, or K
+    edge = other * count  # 0 or K: the label that occurs only in the shifted numbering
     return numbers(other, count) if edge in values and other <= values.min() and values.max() < other + count else None
 
 
 def numbers(first: int, count: int) -> tuple[str, ...]:
-    """Names of classes that are numbers; none where there are more than any network has."""
-    return tuple(map(str, range(first, first + count))) if count <= _MOST_NAMED else ()
+    """Return `count` consecutive integers from `first` as class names, or () if `count` is implausibly large."""
+    return tuple(map(str, range(first, first + count))) if count <= _MAX_CLASS_NAMES else ()
 
 
-def plain(array: Array, what: str) -> Array:
-    """Labels as they are stored, [n]: int64, or text that is no whole number."""
+def plain(array: Array, data_name: str) -> Array:
+    """Convert stored labels to a flat array [n] of int64, or of strings if they are not all integers."""
     if array.dtype.kind in "OSU":
-        return _plain_text(array, what)
+        return _parse_text_labels(array, data_name)
     if array.ndim == 2 and 1 not in array.shape and array.dtype.kind in "biuf":
-        return _hottest(array, what)
-    return np.asarray(label_tensor(array, what).numpy())
+        return _decode_one_hot(array, data_name)
+    return np.asarray(label_tensor(array, data_name).numpy())
 
 
-def _plain_text(array: Array, what: str) -> Array:
+def _parse_text_labels(array: Array, data_name: str) -> Array:
     flat = array.reshape(-1) if array.ndim == 2 and 1 in array.shape else array
     if flat.ndim != 1:
-        raise DataError(f"{what} has shape {list(array.shape)}: labels must be [n], one for each row.")
-    texts = np.array(["" if value is None else _decoded(value).strip() for value in flat.tolist()], dtype=np.str_)
+        raise DataError(f"Labels must have shape [n], one per row, but {data_name} has shape {list(array.shape)}.")
+    texts = np.array(["" if value is None else _to_str(value).strip() for value in flat.tolist()], dtype=np.str_)
     if (missing := np.flatnonzero(np.isin(texts, _NO_LABEL))).size:
         written = f" ('{text}')" if (text := texts[missing[0]]) else ""
-        raise DataError(f"row {missing[0]} of {what} is empty{written}: label every row, or leave it out.")
+        raise DataError(f"Row {missing[0]} of {data_name} has no label{written}. Add a label or remove the row.")
     try:
-        return np.asarray(label_tensor(texts.astype(np.float64), what).numpy())
+        return np.asarray(label_tensor(texts.astype(np.float64), data_name).numpy())
     except (ValueError, DataError):
         return texts
 
 
-def _decoded(value: object) -> str:
+def _to_str(value: object) -> str:
     return value.decode("utf-8", "replace") if isinstance(value, bytes) else str(value)
 
 
-def _hottest(array: Array, what: str) -> Array:
-    """The class of each one-hot row: one value is larger, all others are alike."""
+def _decode_one_hot(array: Array, data_name: str) -> Array:
+    """Return the class index of each one-hot row. Any two values are accepted, and the larger one marks the class."""
     low, high = array.min(), array.max()
     hot = array == high
     if not (high > low and (hot.sum(1) == 1).all() and ((array == low) | hot).all()):
         raise DataError(
-            f"{what} has shape {list(array.shape)}: labels must be [n], one whole number for each row, or one-hot "
-            "[n, classes]."
+            f"Labels must be integers of shape [n] or one-hot rows of shape [n, classes], but {data_name} has "
+            f"shape {list(array.shape)} and is not one-hot."
         )
     return np.asarray(hot.argmax(1).astype(np.int64))
 
 
 def named(names: Sequence[str]) -> str:
-    """The classes as a line tells them: '10 classes, labels 1 to 10'; '3 classes: setosa, versicolor, virginica'."""
+    """Describe the classes in a line, such as "10 classes, labels 1 to 10" or "2 classes: cat, dog"."""
     count = "1 class" if len(names) == 1 else f"{len(names):,} classes"
     numbers = [int(name) for name in names if name.lstrip("-").isdecimal()]
     if len(numbers) == len(names) > 2 and numbers == list(range(numbers[0], numbers[0] + len(names))):
         return f"{count}, labels {names[0]} to {names[-1]}"
-    if len(names) <= _NAMED:
+    if len(names) <= _MAX_LISTED_CLASSES:
         return f"{count}: {', '.join(names)}"
     return f"{count}, {names[0]} to {names[-1]}"
 
 
 def check_classes(classes: int | None) -> None:
-    """Refuse a number of classes that is none."""
+    """Raise `UsageError` if the number of classes is less than 1."""
     if classes is not None and classes < 1:
-        raise UsageError(f"the number of classes is {classes}: it must be 1 or more.")
+        raise UsageError(f"The number of classes must be at least 1, got {classes}.")
 
 
 Problem = Literal["auto", "classification", "regression"]
-"""What labels are. auto: a regression's if they have decimals, or are many different whole numbers."""
+"""The type of learning problem. "auto" means regression if the labels are fractional or many distinct integers."""
 
-_MOST_CLASSES = 20  # of whole numbers, under auto
-_FAULTY = 0.1  # of all labels: with fewer decimals they are classes, some of them wrong
+_MAX_AUTO_CLASSES = 20  # With "auto", more distinct integer labels mean regression.
+_MIN_FRACTIONAL_SHARE = (
+    0.1  # If a smaller share of the labels is fractional, they count as classes with some bad values.
+)
 
 
-def is_regression(y: Array | None, problem: Problem | None, what: str) -> bool:
-    """Whether the labels `y` are amounts; a guess is said. Without a `problem` only decimals are."""
+def is_regression(y: Array | None, problem: Problem | None, data_name: str) -> bool:
+    """Return whether the labels `y` are regression targets rather than classes.
+
+    If `problem` is None, only fractional labels count as targets. With "auto", many distinct integers also do, and a
+    warning reports that guess.
+    """
     if y is None or y.dtype.kind not in "biuf" or not y.size:
         if problem == "regression":
-            odd = [] if y is None else [text for text in map(str, y.flat) if text.strip("+-.,0123456789")]
-            found = f"has the target '{odd[0]}'" if odd else "has no targets"
-            raise DataError(f"{what} {found}, but a regression needs numbers: name their column by {flag('target')}.")
+            non_numeric = [] if y is None else [text for text in map(str, y.flat) if text.strip("+-.,0123456789")]
+            reason = f"has the target '{non_numeric[0]}'" if non_numeric else "has no targets"
+            raise DataError(
+                f"Regression requires numeric targets, but {data_name} {reason}. "
+                f"Select the target column with {flag('target')}."
+            )
         return False
     if problem in ("classification", "regression"):
         return problem == "regression"
-    different = len(np.unique(y))
-    decimals = y.dtype.kind == "f" and different > 2 and np.mean(np.isfinite(y) & (y != np.round(y))) > _FAULTY
-    if not (decimals or (problem == "auto" and different > _MOST_CLASSES)):
+    distinct = len(np.unique(y))
+    decimals = (
+        y.dtype.kind == "f" and distinct > 2 and np.mean(np.isfinite(y) & (y != np.round(y))) > _MIN_FRACTIONAL_SHARE
+    )
+    if not (decimals or (problem == "auto" and distinct > _MAX_AUTO_CLASSES)):
         return False
     if not decimals:
         notice(
-            f"the {different:,} different whole numbers of {what} are taken for a regression: if they are classes, "
-            "give the option problem as classification."
+            f"The labels of {data_name} are {distinct:,} distinct integers and are treated as regression targets. "
+            "If they are classes, set the problem option to classification."
         )
     return True
 
 
 def weight_tensor(weights: object, examples: int) -> Tensor:
-    """[examples] float64."""
+    """Validate one sample weight per example and return them as a float64 tensor [examples]."""
     try:
         values = torch.tensor(np.array(array_of(weights), np.float64))
     except (TypeError, ValueError):
         values = torch.empty(0)
     if values.shape != (examples,) or not bool(((values >= 0) & values.isfinite()).all() and values.any()):
         raise UsageError(
-            f"{flag('sample_weight')} needs a number for each of the {examples:,} examples: give weights that are not "
-            "negative, nor all zero."
+            f"{flag('sample_weight')} must have one finite number for each of the {examples:,} examples. The weights "
+            "must be non-negative and not all zero."
         )
     return values

@@ -1,4 +1,4 @@
-"""How large a network's inputs and targets are, for large ones keep it from learning without any error."""
+"""Statistics and warnings for data that silently train badly: unscaled inputs or targets, and suspicious labels."""
 
 from typing import Protocol
 
@@ -9,51 +9,52 @@ from anabranch.data.dataset import Dataset
 from anabranch.types import Batch
 from anabranch.utils.notices import notice
 
-LEARNABLE = 2.0  # root mean square: standardised inputs have 1, and pictures of [0, 1] less
-_TARGETS = 100.0  # likewise: weights that must grow so far make steps too long on the way
-_BESIDE = 0.1  # by which a few probabilities may be out of [0, 1]: those scaled by the range of other examples are
-_ROWS = 100  # looked at, spread evenly: no more than a minibatch, for sparse rows are made dense
+LEARNABLE = 2.0  # Standardized inputs have a root mean square of 1, and images in [0, 1] have less.
+_MAX_TARGET_RMS = 100.0  # Larger targets need weights so large that the updates overshoot.
+_UNIT_INTERVAL_SLACK = 0.1  # Values scaled by the range of other examples can lie slightly outside [0, 1].
+_SAMPLE_ROWS = 100  # No more than a minibatch, because sparse rows are converted to dense.
 
 
 class Rows(Protocol):
-    """Examples that are read by their numbers."""
+    """Protocol for examples that can be read by index."""
 
     def __len__(self) -> int: ...
 
     def take(self, index: Tensor, dtype: torch.dtype) -> Batch:
-        """The examples at `index` [batch] int64."""
+        """Return the examples at `index` ([batch], int64)."""
         ...
 
 
 def tell_large_inputs(rows: Rows, name: str, remedy: str, *, binary: bool = False) -> None:
-    """A notice if a network would hardly learn from `rows`: at the usual rates its first steps are too long by far.
+    """Warn if the inputs are so large that updates at the default learning rates overshoot.
 
-    With `binary` visible units also if they are no probabilities, nor nearly: there standardised inputs do harm, too.
+    With `binary` visible units, also warn if inputs lie clearly outside [0, 1], as standardized inputs do. `remedy` is
+    the advice that ends the warning.
     """
-    x = _magnitudes(rows)
+    x = _sample_features(rows)
     if x is None:
         return
     low, high = (float(value) for value in torch.aminmax(x))
     if float(x.double().square().mean().sqrt()) > LEARNABLE:
-        notice(f"{name} runs from {low:g} to {high:g}, where a network hardly learns: {remedy}.")
-    elif binary and (low < -_BESIDE or high > 1 + _BESIDE):
-        notice(f"{name} runs from {low:g} to {high:g}, but binary units take values in [0, 1]: {remedy}.")
+        notice(f"The values of {name} range from {low:g} to {high:g}, which is too large to train well: {remedy}.")
+    elif binary and (low < -_UNIT_INTERVAL_SLACK or high > 1 + _UNIT_INTERVAL_SLACK):
+        notice(f"The values of {name} range from {low:g} to {high:g}, but binary units require [0, 1]: {remedy}.")
 
 
 def variance_of(rows: Rows) -> float:
-    """Of the columns of `rows`, on average; 1 of what are no numbers."""
-    x = _magnitudes(rows)
+    """Estimate the mean variance of the features from a sample of `rows`. Return 1 for ids and other integers."""
+    x = _sample_features(rows)
     return 1.0 if x is None else float(x.double().var(0, correction=0).mean())
 
 
 def offset_of(rows: Rows) -> float:
-    """The squared length of the mean of `rows`; 0 of what are no numbers."""
-    x = _magnitudes(rows)
+    """Estimate the squared norm of the mean input from a sample of `rows`. Return 0 for ids and other integers."""
+    x = _sample_features(rows)
     return 0.0 if x is None else float(x.double().flatten(1).mean(0).square().sum())
 
 
-def _magnitudes(rows: Rows) -> Tensor | None:
-    """Read the features of a few examples. Return None for ids, whose size means nothing."""
+def _sample_features(rows: Rows) -> Tensor | None:
+    """Return the features of a small sample of `rows`, or None for ids and other integer inputs."""
     if getattr(rows, "ids", None):
         return None
     x = rows.take(sample_rows(rows), torch.float32).x
@@ -61,59 +62,63 @@ def _magnitudes(rows: Rows) -> Tensor | None:
 
 
 def sample_rows(rows: Rows) -> Tensor:
-    """Return the indices of a few examples, spread evenly."""
-    count = min(_ROWS, len(rows))
+    """Return the indices of up to 100 evenly spaced examples, or of the first examples of a stream."""
+    count = min(_SAMPLE_ROWS, len(rows))
     last = count if getattr(rows, "in_turn", False) else len(rows)  # a stream would have to be read to its end
     return torch.linspace(0, last - 1, count, dtype=torch.float64).long()
 
 
 def tell_large_targets(targets: Tensor, name: str) -> None:
-    """A notice if a regression on `targets` [n, …] will hardly find them, or diverge."""
-    if targets.is_floating_point() and float(targets.double().square().mean().sqrt()) > _TARGETS:
+    """Warn if the regression `targets` [n, …] are so large that training is likely to stall or diverge."""
+    if targets.is_floating_point() and float(targets.double().square().mean().sqrt()) > _MAX_TARGET_RMS:
         low, high = (float(value) for value in torch.aminmax(targets))
         notice(
-            f"the targets of {name} run from {low:g} to {high:g}, which a network hardly reaches at the usual rates: "
-            "divide them by their standard deviation first, and take off their mean."
+            f"The targets of {name} range from {low:g} to {high:g}, which is too large for the default learning rates. "
+            "Standardize them: subtract their mean and divide by their standard deviation."
         )
 
 
-_MOST = 5  # that the sentence names
-_FEW = 20  # classes, of which nobody takes numbers for amounts
-_MANY = 100  # classes of a table, which are amounts, however many rows have each
-_LOOKED_AT = 5  # for each class, or these are amounts
+_MAX_LISTED_CLASSES = 5
+_FEW_CLASSES = 20  # Up to this many distinct labels always count as classes.
+_MAX_TABLE_CLASSES = 100  # A table with more distinct labels looks like a regression, however many rows it has.
+_MIN_ROWS_PER_CLASS = 5  # With fewer rows per distinct label, the data look like a regression.
 
 
 def tell_absent_classes(dataset: Dataset) -> None:
-    """A notice if the test part asks for classes that the training part has not got."""
-    learnt, asked = dataset.train.labels, dataset.test.labels
-    if not dataset.classes or learnt is None or asked is None:
+    """Warn if the test set contains classes that do not occur in the training set."""
+    train_labels, test_labels = dataset.train.labels, dataset.test.labels
+    if not dataset.classes or train_labels is None or test_labels is None:
         return
-    counts = [torch.bincount(labels, minlength=dataset.classes) for labels in (learnt, asked)]
+    counts = [torch.bincount(labels, minlength=dataset.classes) for labels in (train_labels, test_labels)]
     absent = ((counts[0] == 0) & (counts[1] > 0)).nonzero().view(-1).tolist()
     if absent:
-        names = ", ".join(f"'{dataset.class_names[number]}'" for number in absent[:_MOST])
-        more = f" and {len(absent) - _MOST} more" if len(absent) > _MOST else ""
+        names = ", ".join(f"'{dataset.class_names[number]}'" for number in absent[:_MAX_LISTED_CLASSES])
+        more = f" and {len(absent) - _MAX_LISTED_CLASSES} more" if len(absent) > _MAX_LISTED_CLASSES else ""
         notice(
-            f"{dataset.name} has {names}{more} in its test part alone, which nothing can learn: add training examples "
-            "of that, or leave it out."
+            f"The test set of {dataset.name} has classes that are not in the training set: {names}{more}. Add "
+            "training examples of these classes, or remove them from the test set."
         )
 
 
 def tell_regression(dataset: Dataset) -> bool:
-    """A notice if the classes are so many different numbers that these are amounts; whether there was one."""
-    learnt, asked = dataset.train.labels, dataset.test.labels
-    if not dataset.classes or learnt is None or asked is None:
+    """Warn if integer class labels look like regression targets, and return whether a warning was issued."""
+    train_labels, test_labels = dataset.train.labels, dataset.test.labels
+    if not dataset.classes or train_labels is None or test_labels is None:
         return False
     if any(not name.lstrip("-").isdecimal() for name in dataset.class_names):
         return False
-    rows, different = len(learnt) + len(asked), int(torch.bincount(torch.cat([learnt, asked])).count_nonzero())
-    of_table = dataset.preparation is not None and dataset.preparation.kind == "table"
-    if different <= _FEW or (_LOOKED_AT * different <= rows and not (of_table and different > _MANY)):
+    rows, distinct = (
+        len(train_labels) + len(test_labels),
+        int(torch.bincount(torch.cat([train_labels, test_labels])).count_nonzero()),
+    )
+    is_table = dataset.preparation is not None and dataset.preparation.kind == "table"
+    if distinct <= _FEW_CLASSES or (
+        _MIN_ROWS_PER_CLASS * distinct <= rows and not (is_table and distinct > _MAX_TABLE_CLASSES)
+    ):
         return False
     notice(
-        f"{rows:,} rows of {dataset.name} whose labels are {different:,} different whole numbers are a regression, and "
-        "here each number becomes a class of its own: to foretell numbers, give the option problem as regression; if "
-        "another "
-        "column or array has the classes, name it with the option labels."
+        f"The {rows:,} rows of {dataset.name} have {distinct:,} distinct integer labels. This looks like a "
+        "regression, but each value is treated as a class. Set the problem option to regression, or use the labels "
+        "option to select the column or array that holds the classes."
     )
     return True

@@ -31,58 +31,62 @@ def from_arrays(
     y: Array | None,
     x_test: Array | None,
     y_test: Array | None,
-    what: str,
+    data_name: str,
     *,
     mapped: bool = False,
     regression: bool = False,
 ) -> Parts:
-    """Parts from arrays x [n, ...], y [n], x_test [m, ...], y_test [m]; `what` names their origin in messages.
+    """Convert the arrays x [n, ...], y [n], x_test [m, ...] and y_test [m] to training and test examples.
 
-    Labels are the classes' own numbers, from 0. In a `regression` y may be [n, ...]; it keeps its values, unless they
-    could be classes: see `number_classes`.
+    Labels are used as class indices, starting at 0. With `regression`, y may be [n, ...] and keeps its values, unless
+    they look like class indices (see `looks_like_classes`). `data_name` names the data in messages.
     """
     regression = regression and not all(number_classes(labels) for labels in (y, y_test) if labels is not None)
     if regression and y is not None and y_test is not None and "f" in (y.dtype.kind, y_test.dtype.kind):
-        kind = np.result_type(y, y_test)  # whole numbers in one part alone are chance
+        kind = np.result_type(y, y_test)  # One split may hold only integers by coincidence.
         y, y_test = y.astype(kind, copy=False), y_test.astype(kind, copy=False)
-    train, image_shape = _part(x, y, what, "", mapped, regression)
+    train, image_shape = _convert_split(x, y, data_name, "", mapped, regression)
     if x_test is None:
-        _check_paired(y_test, what)
-    test = None if x_test is None else _part(x_test, y_test, what, "test ", mapped, regression)[0]
-    return Parts(what, train, test, validation=None, classes=0, image_shape=image_shape, shape=image_of(x))
+        _reject_test_labels(y_test, data_name)
+    test = None if x_test is None else _convert_split(x_test, y_test, data_name, "test ", mapped, regression)[0]
+    return Parts(data_name, train, test, validation=None, classes=0, image_shape=image_shape, shape=image_of(x))
 
 
-def _check_paired(y_test: Array | None, what: str) -> None:
+def _reject_test_labels(y_test: Array | None, data_name: str) -> None:
     if y_test is not None:
-        raise DataError(f"{what} has test labels but no test features: add x_test or remove y_test.")
+        raise DataError(f"Found test labels but no test features in {data_name}. Add x_test or remove y_test.")
 
 
-def _part(
-    x: Array, y: Array | None, what: str, part: str, mapped: bool, regression: bool
+def _convert_split(
+    x: Array, y: Array | None, data_name: str, part: str, mapped: bool, regression: bool
 ) -> tuple[Examples, ImageShape]:
-    features, image_shape = feature_tensor(x[:0] if isinstance(x, Unread) else x, f"the {part}feature array of {what}")
-    labels_of = target_tensor if regression else label_tensor
-    labels = None if y is None else labels_of(y, f"the {part}label array of {what}")
+    features, image_shape = feature_tensor(
+        x[:0] if isinstance(x, Unread) else x, f"the {part}feature array of {data_name}"
+    )
+    convert_labels = target_tensor if regression else label_tensor
+    labels = None if y is None else convert_labels(y, f"the {part}label array of {data_name}")
     if isinstance(x, Unread):
         return replace(x.examples(features, labels), uncounted=regression), image_shape
     return Examples(features, labels, mapped=mapped, uncounted=regression), image_shape
 
 
-def from_content(content: Content, what: str, config: DataConfig, *, keep_features: bool, own_numbers: bool) -> Parts:
-    """Convert the result of a reader, whose labels may be of any kind.
+def from_content(
+    content: Content, data_name: str, config: DataConfig, *, keep_features: bool, own_numbers: bool
+) -> Parts:
+    """Convert the arrays that a file reader returned to training and test examples with class indices or targets.
 
     Args:
         content: Arrays to convert.
-        what: Name of the source in messages.
-        config: Says how to interpret the labels.
-        keep_features: Whether features keep their type, and are scaled like the arrays that a program passes.
-        own_numbers: Whether integer labels are used as class indices; see `labels.number`.
+        data_name: Name of the source in messages.
+        config: Options that determine how the labels are interpreted.
+        keep_features: Whether features keep their dtype and are scaled like arrays passed from Python.
+        own_numbers: Whether integer labels are used as class indices; see `labels.encode_labels`.
     """
-    regressed = not config.regression and is_regression(content.y, config.problem, what)
+    regressed = not config.regression and is_regression(content.y, config.problem, data_name)
     if config.regression or regressed:
-        parts = _with_targets(content, what, as_matrix=regressed)
+        parts = _with_targets(content, data_name, as_matrix=regressed)
     else:
-        parts = _with_classes(content, what, config, own_numbers=own_numbers)
+        parts = _with_classes(content, data_name, config, own_numbers=own_numbers)
     weights = None if content.weights is None else weight_tensor(content.weights, len(parts.train))
     train = replace(parts.train, origin=content.origin, weights=weights)
     test = parts.test and replace(parts.test, origin=content.origin_test)
@@ -92,7 +96,7 @@ def from_content(content: Content, what: str, config: DataConfig, *, keep_featur
         if content.words is None:
             names = content.columns if config.behavior.use_column_names else ()
             kind = kind_of(train, pictures=content.images or content.x.ndim > 2, names=names)
-        train, test = alike(train, test, kind, what)
+        train, test = alike(train, test, kind, data_name)
     return replace(
         parts,
         train=train,
@@ -108,24 +112,30 @@ def from_content(content: Content, what: str, config: DataConfig, *, keep_featur
     )
 
 
-def _with_targets(content: Content, what: str, *, as_matrix: bool) -> Parts:
+def _with_targets(content: Content, data_name: str, *, as_matrix: bool) -> Parts:
     """Convert content with regression targets, which become float64 [n, outputs] if `as_matrix` is set."""
-    y, y_test = (None if targets is None else _upright(targets, x) for targets, x in _pairs(content))
+    y, y_test = (None if targets is None else _as_column_vector(targets, x) for targets, x in _pairs(content))
     if as_matrix:
-        y, y_test = (None if one is None else one.reshape(len(one), -1).astype(np.float64) for one in (y, y_test))
-    return from_arrays(content.x, y, content.x_test, y_test, what, mapped=content.mapped, regression=True)
+        y, y_test = (
+            None if values is None else values.reshape(len(values), -1).astype(np.float64) for values in (y, y_test)
+        )
+    return from_arrays(content.x, y, content.x_test, y_test, data_name, mapped=content.mapped, regression=True)
 
 
-def _with_classes(content: Content, what: str, config: DataConfig, *, own_numbers: bool) -> Parts:
+def _with_classes(content: Content, data_name: str, config: DataConfig, *, own_numbers: bool) -> Parts:
     """Convert content with class labels, which are numbered from 0."""
-    _check_paired(content.y_test if content.x_test is None else None, what)
-    unlabeled = from_arrays(content.x, None, content.x_test, None, what, mapped=content.mapped)
+    _reject_test_labels(content.y_test if content.x_test is None else None, data_name)
+    unlabeled = from_arrays(content.x, None, content.x_test, None, data_name, mapped=content.mapped)
     labels = {part: y for part, y in (("", content.y), ("test ", content.y_test)) if y is not None}
-    whats = [f"the {part}label array of {what}" for part in labels]
+    array_names = [f"the {part}label array of {data_name}" for part in labels]
     if config.class_names is None:
-        numbered = number(list(labels.values()), whats, what, config.classes, own_numbers=own_numbers)
+        numbered = number(list(labels.values()), array_names, data_name, config.classes, own_numbers=own_numbers)
     else:
-        numbered = known([plain(y, of) for y, of in zip(labels.values(), whats, strict=True)], config.class_names, what)
+        numbered = known(
+            [plain(y, array_name) for y, array_name in zip(labels.values(), array_names, strict=True)],
+            config.class_names,
+            data_name,
+        )
     class_indices = dict(zip(labels, numbered.parts, strict=True))
     train = replace(unlabeled.train, labels=class_indices.get(""))
     test = unlabeled.test and replace(unlabeled.test, labels=class_indices.get("test "))
@@ -133,7 +143,7 @@ def _with_classes(content: Content, what: str, config: DataConfig, *, own_number
 
 
 def as_stored(parts: Parts) -> Parts:
-    """With whole numbers in a wider type than bytes, where they were stored so."""
+    """Convert features that were narrowed to uint8 back to a wider integer dtype, so they are scaled as integers."""
     if not parts.narrowed:
         return parts
     test = parts.test and _as_type(parts.test, torch.int16)
@@ -141,33 +151,36 @@ def as_stored(parts: Parts) -> Parts:
 
 
 def _pairs(content: Content) -> tuple[tuple[Array | None, Array | None], tuple[Array | None, Array | None]]:
-    """Labels and features of both parts."""
+    """Return (labels, features) for the training set and for the test set."""
     return (content.y, content.x), (content.y_test, content.x_test)
 
 
-def _upright(targets: Array, features: Array | None) -> Array:
-    """With one target for each row, where they are a row vector: MATLAB has nothing of less than two dimensions."""
-    lying = targets.ndim == 2 and len(targets) == 1 and features is not None and len(features) == targets.shape[1]
-    return targets.T if lying else targets
+def _as_column_vector(targets: Array, features: Array | None) -> Array:
+    """Transpose targets that are a row vector [1, n], as in MATLAB files, which have no one-dimensional arrays."""
+    is_row_vector = (
+        targets.ndim == 2 and len(targets) == 1 and features is not None and len(features) == targets.shape[1]
+    )
+    return targets.T if is_row_vector else targets
 
 
-def alike(train: Examples, test: Examples | None, kind: Kind, what: str) -> tuple[Examples, Examples | None]:
-    """The same numbers in one type, whatever type they came in, for networks differ by the last bits of their inputs.
+def alike(train: Examples, test: Examples | None, kind: Kind, data_name: str) -> tuple[Examples, Examples | None]:
+    """Convert features to a dtype that depends on their values rather than on how the file stored them.
 
-    Pictures of whole numbers from 0 to 255 become bytes, which take the least memory; bytes of a table become numbers.
+    Equal values must give bitwise identical inputs, because rounding differences change the trained model. Images with
+    integers from 0 to 255 become uint8, which takes the least memory. Tables stored as uint8 become float32.
     """
     both = [part for part in (train, test) if part is not None and len(part)]
     if any(part.mapped for part in both):
         return train, test
     if len({part.features.dtype for part in both}) > 1:
-        _check_scaled_alike([ranges(part) for part in both], what)
+        _check_same_scale([ranges(part) for part in both], data_name)
     if kind == "table":
         narrow = train.features.dtype == torch.uint8 and 4 * train.features.numel() <= FLOAT32_LIMIT_BYTES
         dtype = torch.float32 if narrow else None
     else:
-        found = [ranges(part) for part in both if part.features.dtype != torch.uint8]
-        whole = all(one.whole and one.least >= 0 and one.largest <= 255 for one in found)
-        dtype = torch.uint8 if found and whole else None
+        all_bounds = [ranges(part) for part in both if part.features.dtype != torch.uint8]
+        fits_uint8 = all(bounds.whole and bounds.least >= 0 and bounds.largest <= 255 for bounds in all_bounds)
+        dtype = torch.uint8 if all_bounds and fits_uint8 else None
     if dtype is None:
         return train, test
     return _as_type(train, dtype), test and _as_type(test, dtype)
@@ -177,10 +190,11 @@ def _as_type(part: Examples, dtype: torch.dtype) -> Examples:
     return replace(part, features=part.features.to(dtype))
 
 
-def _check_scaled_alike(found: Sequence[Ranges], what: str) -> None:
-    """Refuse a part that was scaled to [0, 1] beside one that was not: a network would see other pictures."""
-    if any(one.scaled for one in found) and max(one.largest for one in found) >= BRIGHT:
-        spans = [f"{one.least:g} to {one.largest:g}" for one in found]
+def _check_same_scale(all_bounds: Sequence[Ranges], data_name: str) -> None:
+    """Raise `DataError` if only one of the training and test sets is already scaled to [0, 1]."""
+    if any(bounds.scaled for bounds in all_bounds) and max(bounds.largest for bounds in all_bounds) >= BRIGHT:
+        spans = [f"{bounds.least:g} to {bounds.largest:g}" for bounds in all_bounds]
         raise DataError(
-            f"{what} has a training part of {spans[0]}, but a test part of {spans[1]}: store both alike, scaled or not."
+            f"The training set of {data_name} ranges from {spans[0]}, but the test set from {spans[1]}. "
+            "Store both on the same scale."
         )

@@ -1,9 +1,9 @@
-"""What was done to stored examples before a network saw them, and how a run keeps that: `data.json`.
+"""The record of a run's preprocessing, and its storage in `data.json`.
 
-Format 1 (release 0.1.0) is a sketch alone. Format 2 adds the preparation, so that later data are scaled and their
-classes numbered without the first. Format 3 adds an encoding of words and gaps, binary values, or a scaling of targets;
-a run that has none writes format 2, which older releases read. Format 4 adds the dtype and shape of ids, and only runs
-on ids write it.
+Format 1 (release 0.1.0) holds only the dataset fingerprint. Format 2 adds the preprocessing, so that new data can be
+scaled and their labels numbered without the training data. Format 3 adds the encoding of categorical and missing
+values, binarization and target scaling. A run that uses none of these writes format 2, which older releases can read.
+Format 4 adds the dtype and shape of ids, and only runs on ids write it.
 """
 
 import json
@@ -15,27 +15,27 @@ from torch import Tensor
 from anabranch.data.encoding import Column, Encoding
 from anabranch.data.ranges import Kind
 from anabranch.data.scaling import Scaling
-from anabranch.data.sketch import Sketch
+from anabranch.data.sketch import Fingerprint
 from anabranch.utils.formatting import amount
 
-FORMAT, _ENCODED, _PLAIN = 4, 3, 2
+FORMAT, _ENCODED_FORMAT, _PLAIN_FORMAT = 4, 3, 2
 
 
 @dataclass(frozen=True, eq=False)
 class Preparation:
-    """How a data set was read.
+    """The preprocessing that was applied to a dataset, from which new data can be prepared in the same way.
 
     Attributes:
-        scaling: of its features, fitted to the training part.
-        class_names: what the data call the classes 0, 1, 2, …; empty without labels.
-        says: all that in a line.
-        columns: names of the features, if they have names.
-        kind: what the examples were taken for.
-        notes: what was found and not used, and what was decided for the user.
-        label_column: the name of the labels' column, if there is one and it has a name; None where it was not noted.
-        encoding: of the columns, before the scaling; empty where they are the inputs.
-        targets: the scaling of the numbers that a regression predicts.
-        shape: of an example of ids that is not a row, as in `Dataset.shape`.
+        scaling: Feature scaling, fitted to the training set.
+        class_names: Names of the classes in the source, ordered by class index. Empty for unlabeled data.
+        says: One-line summary of the data and their preprocessing. Also available as `description`.
+        columns: Names of the features, if they have names.
+        kind: Whether the data were treated as images, as a table or as arrays passed from Python.
+        notes: Messages about unused content and about decisions made for the user.
+        label_column: Name of the label column. Empty if there is no named one, and None if it was not recorded.
+        encoding: Encoding of the columns, applied before scaling. Empty if the columns are used directly.
+        targets: Scaling of the regression targets.
+        shape: Shape of one example of ids, if it is not a flat row. See `Dataset.shape`.
     """
 
     scaling: Scaling
@@ -49,24 +49,31 @@ class Preparation:
     targets: Scaling | None = None
     shape: tuple[int, ...] | None = None
 
-    def cells(self, inputs: Tensor) -> dict[str, str]:
-        """The row of a table that has become these `inputs` [features], by the names of its columns."""
-        values = self.scaling.undone(inputs)
-        values[(values * self.scaling.scale).abs() < 1e-6] = 0  # what rounding has left of it
-        left, found = iter(values.tolist()), dict[str, str]()
+    @property
+    def description(self) -> str:
+        """One-line summary of the data and their preprocessing."""
+        return self.says
+
+    def decode_row(self, inputs: Tensor) -> dict[str, str]:
+        """Convert model `inputs` [features] back to the original table row, as text by column name."""
+        values = self.scaling.inverse_transform(inputs)
+        values[(values * self.scaling.scale).abs() < 1e-6] = 0  # Remove the rounding error around zero.
+        remaining, row = iter(values.tolist()), dict[str, str]()
         for column in self.encoding or map(Column, self.columns):
             if column.categories:
-                text = ([word for word in column.categories if next(left) > 0.5] or ["(other)"])[0]
+                text = ([category for category in column.categories if next(remaining) > 0.5] or ["(other)"])[0]
             else:
-                text = amount(next(left))
-            found[column.name] = "(gap)" if not text or (column.indicator and next(left) > 0.5) else text
-        return found
+                text = amount(next(remaining))
+            row[column.name] = "(missing)" if not text or (column.indicator and next(remaining) > 0.5) else text
+        return row
+
+    cells = decode_row  # deprecated
 
     def as_json(self) -> dict[str, Any]:
-        """As JSON has it, to the last bit."""
-        more: dict[str, Any] = {"encoding": list(map(asdict, self.encoding))} if self.encoding else {}
-        more |= {"targets": self.targets.as_json()} if self.targets else {}
-        more |= {"shape": list(self.shape)} if self.shape else {}
+        """Return a JSON-serializable dict from which `from_json` restores the preprocessing exactly."""
+        optional: dict[str, Any] = {"encoding": list(map(asdict, self.encoding))} if self.encoding else {}
+        optional |= {"targets": self.targets.as_json()} if self.targets else {}
+        optional |= {"shape": list(self.shape)} if self.shape else {}
         return {
             "says": self.says,
             "notes": list(self.notes),
@@ -75,65 +82,78 @@ class Preparation:
             "kind": self.kind,
             "label_column": self.label_column,
             "scaling": self.scaling.as_json(),
-        } | more
+        } | optional
 
     @classmethod
     def from_json(cls, content: dict[str, Any]) -> "Preparation":
-        """What `as_json` gave.
+        """Restore the preprocessing from the dict that `as_json` returned.
 
         Raises:
-            KeyError, TypeError, ValueError: it gave no such thing.
+            KeyError, TypeError, ValueError: `content` is malformed.
         """
-        encoding = tuple(Column(**one) for one in content.get("encoding", ()))
+        encoding = tuple(Column(**column) for column in content.get("encoding", ()))
         targets = Scaling.from_json(content["targets"]) if "targets" in content else None
         names = tuple(map(str, content["class_names"]))
-        described = content["says"], tuple(content["notes"]), tuple(content["columns"]), content["kind"]
+        metadata = content["says"], tuple(content["notes"]), tuple(content["columns"]), content["kind"]
         scaling, shape = Scaling.from_json(content["scaling"]), tuple(content.get("shape", ())) or None
-        return cls(scaling, names, *described, content.get("label_column"), encoding, targets, shape)
+        return cls(scaling, names, *metadata, content.get("label_column"), encoding, targets, shape)
 
 
 @dataclass(frozen=True, eq=False)
-class Note:
-    """Of a run's data.
+class DataRecord:
+    """The contents of a run's `data.json`: the fingerprint and the preprocessing of its dataset.
 
     Attributes:
-        sketch: tells them from others.
-        preparation: how they were read; None of a run that began under release 0.1.0, whose rules tell it.
+        sketch: Fingerprint that identifies the dataset. Also available as `fingerprint`.
+        preparation: Preprocessing of the dataset. None for a run started under release 0.1.0, where it was fixed.
     """
 
-    sketch: Sketch
+    sketch: Fingerprint
     preparation: Preparation | None = None
 
+    @property
+    def fingerprint(self) -> Fingerprint:
+        """Fingerprint that identifies the dataset."""
+        return self.sketch
+
     def as_json(self) -> str:
-        """As text, of which `from_json` makes the same."""
+        """Serialize the record as JSON text that `from_json` can read."""
         sketch = asdict(self.sketch)
-        counts = {name: count for name, count in sketch.items() if name != "values"}  # where format 1 has them, too
+        # The counts are repeated at the top level, where format 1 has them.
+        counts = {name: count for name, count in sketch.items() if name != "values"}
         content = {"format": self._format, **counts, "sketch": sketch}
         return json.dumps(content | (self.preparation.as_json() if self.preparation else {}))
 
     @property
     def _format(self) -> int:
-        """The oldest format that can hold this note."""
+        """The oldest format version that can hold this record."""
         if (preparation := self.preparation) is None:
-            return _PLAIN
+            return _PLAIN_FORMAT
         if preparation.scaling.ids:
             return FORMAT
-        return _ENCODED if preparation.encoding or preparation.targets or preparation.scaling.binary else _PLAIN
+        return (
+            _ENCODED_FORMAT
+            if preparation.encoding or preparation.targets or preparation.scaling.binary
+            else _PLAIN_FORMAT
+        )
 
     @classmethod
-    def from_json(cls, text: str) -> "Note":
-        """What `as_json` wrote, or release 0.1.0.
+    def from_json(cls, text: str) -> "DataRecord":
+        """Parse JSON text written by `as_json` or by release 0.1.0.
 
         Raises:
-            ValueError: neither wrote such text.
+            ValueError: The text is malformed or was written by a newer release.
         """
         content = json.loads(text)
         if not isinstance(content, dict) or "format" not in content:
-            return cls(Sketch.from_json(text))
-        if content["format"] not in (_PLAIN, _ENCODED, FORMAT):
-            raise ValueError(f"its format is {content['format']}, of a later release")
+            return cls(Fingerprint.from_json(text))
+        if content["format"] not in (_PLAIN_FORMAT, _ENCODED_FORMAT, FORMAT):
+            raise ValueError(f"The data record has format {content['format']}, which requires a newer release")
         try:
-            sketch = Sketch.from_json(json.dumps(content["sketch"]))
+            sketch = Fingerprint.from_json(json.dumps(content["sketch"]))
             return cls(sketch, Preparation.from_json(content) if "scaling" in content else None)
         except (KeyError, TypeError) as error:
-            raise ValueError("it says nothing of a data set") from error
+            raise ValueError("The data record has missing or invalid fields") from error
+
+
+Note = DataRecord  # deprecated

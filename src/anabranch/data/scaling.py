@@ -1,13 +1,13 @@
-"""How stored numbers become the values that a network sees: `features * scale + shift`.
+"""Feature scaling of the form `features * scale + shift`.
 
-The rule is fitted to the training part alone and applied to all parts alike, so that nothing of the test part leaks
-into training. What `--scale auto` does follows from the numbers, not from the type in which they are stored:
+The scaling is fitted to the training set only and applied to all splits, so nothing leaks from the test set into
+training. For files, `--scale auto` depends on the values, not on their stored dtype:
 
-- all in [0, 1]: as they are;
-- pictures: one range for all pixels, so that 0 to 255 (or, where none reaches 64, 0 to the largest) becomes [0, 1];
-- other tables: column by column, the least value to 0 and the largest to 1.
+- Values that all lie in [0, 1] are not scaled.
+- Images use one range for all pixels: 0 to 255 is mapped to [0, 1], or 0 to the maximum if no pixel reaches 64.
+- Other tables are min-max scaled per column.
 
-Arrays that a Python program gives are scaled by their type, as release 0.1.0 did with all data: see `_given`.
+Arrays passed from Python are scaled by their dtype, as all data were in release 0.1.0. See `_fit_by_dtype`.
 """
 
 from collections.abc import Callable
@@ -24,22 +24,22 @@ from anabranch.seeding import generator
 
 Scale = Literal["auto", "none", "minmax", "standard"]
 Binary = Literal["threshold", "inverted", "sampled"]
-"""A scaled value becomes 1: if it is above a half; if it is not; with that probability, drawn once."""
+"""Binarization method: a scaled value x becomes 1 if x > 0.5, if x <= 0.5, or with probability x (sampled once)."""
 _BINARY_STREAM = int.from_bytes(b"binary")
-BRIGHT = 64  # a quarter of a byte's range, which the brightest pixel of all pictures surpasses
+BRIGHT = 64  # Images whose brightest pixel reaches this value are assumed to use the range 0 to 255.
 
 
 @dataclass(frozen=True, eq=False)
 class Scaling:
-    """A fitted rule.
+    """A fitted feature scaling, `features * scale + shift`, with optional binarization.
 
     Attributes:
-        scale: [] or [features] float64.
-        shift: likewise.
-        span: the least and the largest value that it was fitted to; None where nobody looked.
-        says: what it does.
-        binary: how the scaled values are then made 0 or 1, if they are.
-        ids: the dtype in which a module takes the features, if they are ids. They are not scaled then.
+        scale: Factor ([] or [features], float64).
+        shift: Offset ([] or [features], float64).
+        span: Minimum and maximum of the data that the scaling was fitted to. None if the data were not scanned.
+        says: Short description of the scaling. Also available as `description`.
+        binary: Method by which the scaled values are binarized, if any.
+        ids: Dtype in which a module takes the features if they are ids, such as tokens. Ids are not scaled.
     """
 
     scale: Tensor
@@ -50,44 +50,57 @@ class Scaling:
     ids: IdType | None = None
 
     @property
+    def description(self) -> str:
+        """Short description of the scaling, such as "values 0 to 16 scaled to [0, 1]"."""
+        return self.says
+
+    @property
     def changes_nothing(self) -> bool:
-        """Whether values stay what they are."""
+        """Whether the scale is 1 and the shift is 0 for all features."""
         return bool((self.scale == 1).all()) and bool((self.shift == 0).all())
 
     def apply(self, examples: Examples, dtype: torch.dtype = torch.float32) -> Examples:
-        """The same examples with this scaling: computed at once in memory, to `dtype`; row by row for mapped ones."""
+        """Return `examples` with this scaling applied.
+
+        In-memory features are scaled and converted to `dtype` at once. Memory-mapped features are scaled per batch.
+        """
         if self.ids:
             return replace(examples, ids=self.ids)
         if self.binary:
-            chance, inverted = generator(_BINARY_STREAM), self.binary == "inverted"
+            rng, inverted = generator(_BINARY_STREAM), self.binary == "inverted"
             bits = [
-                (self.done(x) > (torch.rand(x.shape, generator=chance) if self.binary == "sampled" else 0.5))
+                (self.transform(x) > (torch.rand(x.shape, generator=rng) if self.binary == "sampled" else 0.5))
                 != inverted
                 for x in stored(examples)
             ]
-            kept = Examples(torch.cat(bits).byte(), examples.labels, shape=examples.shape, uncounted=examples.uncounted)
-            return replace(kept, origin=examples.origin, weights=examples.weights)
+            binarized = Examples(
+                torch.cat(bits).byte(), examples.labels, shape=examples.shape, uncounted=examples.uncounted
+            )
+            return replace(binarized, origin=examples.origin, weights=examples.weights)
         if examples.mapped or examples.rows is not None:
             return replace(examples, scale=self.scale, shift=self.shift)
         scaled = in_memory(examples.features, examples.labels, self.scale, self.shift, dtype)
         return replace(examples, features=scaled.features, scale=scaled.scale, shift=scaled.shift)
 
-    def done(self, stored: Tensor) -> Tensor:
-        """The scaled values of [n, features], float64."""
+    def transform(self, stored: Tensor) -> Tensor:
+        """Scale the unscaled values `stored` [n, features] and return them as float64."""
         return stored.double() * self.scale + self.shift
 
-    def undone(self, values: Tensor) -> Tensor:
-        """The reverse."""
+    def inverse_transform(self, values: Tensor) -> Tensor:
+        """Convert scaled `values` back to their original units, as float64."""
         return (values.double() - self.shift) / self.scale
 
+    done = transform  # deprecated
+    undone = inverse_transform  # deprecated
+
     def as_json(self) -> dict[str, Any]:
-        """As JSON has it, to the last bit."""
+        """Return a JSON-serializable dict from which `from_json` restores the scaling exactly."""
         content = {"scale": self.scale.tolist(), "shift": self.shift.tolist(), "span": self.span, "says": self.says}
         return content | ({"binary": self.binary} if self.binary else {}) | ({"ids": self.ids} if self.ids else {})
 
     @classmethod
     def from_json(cls, content: dict[str, Any]) -> "Scaling":
-        """What `as_json` gave."""
+        """Restore a scaling from the dict that `as_json` returned."""
         scale, shift = (torch.tensor(content[name], dtype=torch.float64) for name in ("scale", "shift"))
         return cls(
             scale,
@@ -99,28 +112,31 @@ class Scaling:
         )
 
     def brightness(self, values: Tensor) -> Tensor | None:
-        """Scaled `values` [n, features] as stored ones, 0 being the least and 1 the largest of those it was fitted to.
+        """Convert scaled `values` [n, features] to pixel intensities for display, with `span` mapped to [0, 1].
 
-        None where all features have one scale: then pictures look alike with and without it. With a scale for each,
-        none is to be recognised.
+        Per-feature scaling makes images unrecognizable, so it is undone first. Return None if `span` is unknown, or if
+        all features share one scale and the images can be shown directly.
         """
         if self.scale.ndim == 0 or self.span is None:
             return None
         low, high = self.span
-        return (self.undone(values) - low) / ((high - low) or 1.0)
+        return (self.inverse_transform(values) - low) / ((high - low) or 1.0)
 
 
 def fit(rule: Scale, train: Examples, kind: Kind = "given") -> Scaling:
-    """Fit `rule` to unscaled training examples, chunk by chunk.
+    """Fit a feature scaling to unscaled training examples, reading them in chunks.
 
-    - auto: as the text above has it.
-    - none: as they are.
-    - minmax: the least value becomes 0 and the largest 1, of each column of a table, else of all features together.
-    - standard: every feature gets mean 0 and variance 1; a constant feature is only shifted to 0.
+    Args:
+        rule: Scaling method. "none" leaves the values unchanged. "minmax" maps the minimum to 0 and the maximum to 1,
+            per column for a table and over all features otherwise. "standard" gives each feature mean 0 and variance 1,
+            and shifts a constant feature to 0. "auto" maps images and table columns to [0, 1]; for arrays passed from
+            Python, it maps integers to [0, 1] and leaves floats unchanged.
+        train: Unscaled training examples.
+        kind: Kind of data: "pictures", "table", or "given" for arrays passed from Python.
 
     Raises:
-        UsageError: the rule is unknown, or auto met negative integers that a program gave.
-        DataError: mapped features hold a NaN or an infinite value.
+        UsageError: `rule` is unknown, or it is "auto" and an array passed from Python has negative integers.
+        DataError: Memory-mapped features contain a NaN or an infinite value.
     """
     if rule not in _RULES:
         raise unknown_name("scale", rule, _RULES)
@@ -128,67 +144,72 @@ def fit(rule: Scale, train: Examples, kind: Kind = "given") -> Scaling:
 
 
 def affine(
-    scale: float, shift: float = 0.0, span: tuple[float, float] | None = None, says: str = "values as they are"
+    scale: float, shift: float = 0.0, span: tuple[float, float] | None = None, description: str = "values not scaled"
 ) -> Scaling:
-    """One scale and shift for all features."""
-    return Scaling(torch.tensor(scale, dtype=torch.float64), torch.tensor(shift, dtype=torch.float64), span, says)
+    """Return a scaling with the same scale and shift for all features."""
+    return Scaling(
+        torch.tensor(scale, dtype=torch.float64), torch.tensor(shift, dtype=torch.float64), span, description
+    )
 
 
 def keep_ids(ids: IdType) -> Scaling:
     """Return the scaling that leaves ids unchanged and passes them to a module as `ids`."""
-    return replace(affine(1.0, says="ids, not scaled" if ids == "float" else f"ids as {ids}, not scaled"), ids=ids)
+    return replace(
+        affine(1.0, description="ids, not scaled" if ids == "float" else f"ids as {ids}, not scaled"), ids=ids
+    )
 
 
 def check_unscaled(ids: IdType | None, option: str) -> None:
     """Raise `UsageError` if the features are `ids`, which `option` would change."""
     if ids:
-        raise UsageError(f"The module takes ids, which {option} would change into other values. Remove that option.")
+        raise UsageError(f"The module takes ids, such as tokens, which {option} would corrupt. Remove that option.")
 
 
-def _none(train: Examples, kind: Kind) -> Scaling:  # noqa: ARG001 - every rule has the same signature
+def _fit_identity(train: Examples, kind: Kind) -> Scaling:  # noqa: ARG001 - every rule has the same signature
     return affine(1.0)
 
 
-def _auto(train: Examples, kind: Kind) -> Scaling:
+def _fit_auto(train: Examples, kind: Kind) -> Scaling:
     if kind == "given":
-        return _given(train)
+        return _fit_by_dtype(train)
     if kind == "pictures" and train.features.dtype == torch.uint8:
-        return _to_white(_full_scale(train))
-    found = ranges(train)
-    if found.scaled:
-        return affine(1.0, span=found.span, says=f"{_written(found.span)} as they are")
+        return _divide_by(_full_scale(train))
+    bounds = ranges(train)
+    if bounds.scaled:
+        return affine(1.0, span=bounds.span, description=f"{_format_range(bounds.span)}, not scaled")
     if kind == "table":
-        return _by_column(found)
-    if found.whole and found.least >= 0 and found.largest <= 255:
-        return _to_white(255.0 if found.largest >= BRIGHT else found.largest)
-    return _one_range(found)
+        return _column_minmax(bounds)
+    if bounds.whole and bounds.least >= 0 and bounds.largest <= 255:
+        return _divide_by(255.0 if bounds.largest >= BRIGHT else bounds.largest)
+    return _global_minmax(bounds)
 
 
-def _given(train: Examples) -> Scaling:
-    """Bytes as pictures have them, other integers by their maximum, floating point as it is."""
+def _fit_by_dtype(train: Examples) -> Scaling:
+    """Fit a scaling by dtype: uint8 as pixels, other integers divided by their maximum, and floats unchanged."""
     dtype = train.features.dtype
     if dtype == torch.uint8:
-        return _to_white(_full_scale(train))
+        return _divide_by(_full_scale(train))
     if dtype.is_floating_point or dtype == torch.bool:
         return affine(1.0)
-    found = ranges(train)
-    if found.least < 0:
+    bounds = ranges(train)
+    if bounds.least < 0:
         raise UsageError(
-            f"the integer features run from {found.least:g} to {found.largest:g}, and {flag('scale')} auto takes no "
-            f"negative integers: use {flag('scale')} minmax, standard or none."
+            f"{flag('scale')} auto does not support negative integers, but the features range from {bounds.least:g} to "
+            f"{bounds.largest:g}. Use {flag('scale')} minmax, standard or none."
         )
-    return _to_white(found.largest or 1.0)
+    return _divide_by(bounds.largest or 1.0)
 
 
-def _to_white(white: float) -> Scaling:
-    done = "as they are" if white == 1 else "scaled to [0, 1]"
-    return affine(1 / white, span=(0.0, white), says=f"0 to {white:g} {done}")
+def _divide_by(maximum: float) -> Scaling:
+    outcome = ", not scaled" if maximum == 1 else " scaled to [0, 1]"
+    return affine(1 / maximum, span=(0.0, maximum), description=f"values 0 to {maximum:g}{outcome}")
 
 
 def _full_scale(train: Examples) -> float:
-    """What a byte of 1.0 would be: 255 of brightness, however dark the pictures; the maximum of what is none.
+    """Return the uint8 value that is scaled to 1: 255 if any value reaches `BRIGHT`, otherwise the maximum.
 
-    Zeros and ones are often stored as bytes, and MATLAB stores every small whole number so.
+    Small values are probably not pixel intensities: binary data are often stored as uint8, and MATLAB stores all small
+    integers that way.
     """
     largest = 1.0
     for x in stored(train):
@@ -198,30 +219,30 @@ def _full_scale(train: Examples) -> float:
     return largest
 
 
-def _minmax(train: Examples, kind: Kind) -> Scaling:
-    found = ranges(train)
-    return _by_column(found) if kind == "table" else _one_range(found)
+def _fit_minmax(train: Examples, kind: Kind) -> Scaling:
+    bounds = ranges(train)
+    return _column_minmax(bounds) if kind == "table" else _global_minmax(bounds)
 
 
-def _one_range(found: Ranges) -> Scaling:
-    low, high = found.least, found.largest
+def _global_minmax(bounds: Ranges) -> Scaling:
+    low, high = bounds.least, bounds.largest
     scale = 1 / (high - low) if high > low else 1.0
-    return affine(scale, -low * scale, found.span, f"{_written(found.span)} scaled to [0, 1]")
+    return affine(scale, -low * scale, bounds.span, f"{_format_range(bounds.span)} scaled to [0, 1]")
 
 
-def _by_column(found: Ranges) -> Scaling:
-    """Each to [0, 1]; a constant column to 0."""
-    width = found.high - found.low
+def _column_minmax(bounds: Ranges) -> Scaling:
+    """Return a scaling that maps each column to [0, 1], and a constant column to 0."""
+    width = bounds.high - bounds.low
     scale = torch.where(width > 0, 1 / width, 1.0)
-    says = f"{_written(found.span)} scaled to [0, 1] column by column"
-    return Scaling(scale, -found.low * scale, found.span, says)
+    description = f"{_format_range(bounds.span)} scaled to [0, 1] per column"
+    return Scaling(scale, -bounds.low * scale, bounds.span, description)
 
 
-def _written(span: tuple[float, float]) -> str:
-    return f"{span[0]:.4g} to {span[1]:.4g}"
+def _format_range(span: tuple[float, float]) -> str:
+    return f"values {span[0]:.4g} to {span[1]:.4g}"
 
 
-def _standard(train: Examples, kind: Kind) -> Scaling:  # noqa: ARG001
+def _fit_standard(train: Examples, kind: Kind) -> Scaling:  # noqa: ARG001
     # Chan, Golub and LeVeque 1983: chunk means and squared deviations are merged, so that a large mean does not
     # cancel the variance and a mapped file is read only once.
     count = 0
@@ -230,9 +251,9 @@ def _standard(train: Examples, kind: Kind) -> Scaling:  # noqa: ARG001
     low, high = torch.full_like(mean, float("inf")), torch.full_like(mean, float("-inf"))
     for chunk in stored(train):
         x, n = chunk.double(), len(chunk)
-        here = x.mean(0)
-        delta = here - mean
-        squares += (x - here).square().sum(0) + delta.square() * (count * n / (count + n))
+        chunk_mean = x.mean(0)
+        delta = chunk_mean - mean
+        squares += (x - chunk_mean).square().sum(0) + delta.square() * (count * n / (count + n))
         mean += delta * (n / (count + n))
         low, high = torch.minimum(low, x.amin(0)), torch.maximum(high, x.amax(0))
         count += n
@@ -241,13 +262,13 @@ def _standard(train: Examples, kind: Kind) -> Scaling:  # noqa: ARG001
     constant = (low == high) | (deviation == 0)
     scale = torch.where(constant, 1.0, 1 / deviation)
     span = float(low.min()), float(high.max())
-    says = f"{_written(span)} scaled to mean 0 and variance 1, feature by feature"
-    return Scaling(scale, -torch.where(constant, low, mean) * scale, span, says)
+    description = f"{_format_range(span)} scaled to mean 0 and variance 1 per feature"
+    return Scaling(scale, -torch.where(constant, low, mean) * scale, span, description)
 
 
 _RULES: dict[str, Callable[[Examples, Kind], Scaling]] = {
-    "auto": _auto,
-    "none": _none,
-    "minmax": _minmax,
-    "standard": _standard,
+    "auto": _fit_auto,
+    "none": _fit_identity,
+    "minmax": _fit_minmax,
+    "standard": _fit_standard,
 }

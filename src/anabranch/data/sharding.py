@@ -1,4 +1,4 @@
-"""Who trains on what, and in which order: pure functions of (n, rank, size, seed, epoch).
+"""Assignment of examples to workers and batches, as pure functions of (n, rank, size, seed, epoch).
 
     n = 7 examples, size = 2 workers, batch_size = 2, seed = 0
 
@@ -7,7 +7,7 @@
     epoch 0    [0 1][3 2]   [0 2][1]   positions in the shard: two steps on either rank
     epoch 1    [3 2][1 0]   [2 1][0]
 
-Membership does not depend on the epoch: the layer outputs of a deep belief network stay on the rank that computed them
+Shards are the same in every epoch, so the layer outputs of a deep belief network stay on the rank that computed them
 (De Filippo De Grazia, Stoianov and Zorzi 2012, flowchart steps 1* and 9*).
 """
 
@@ -22,17 +22,19 @@ from torch import Tensor
 from anabranch.errors import UsageError, flag
 from anabranch.seeding import generator, numpy_generator
 
-# Streams of their own, so that other users of the same seed draw other numbers.
+# Separate RNG streams keep these permutations independent of other uses of the same seed.
 _SHARD_STREAM = int.from_bytes(b"shard")
 _EPOCH_STREAM = int.from_bytes(b"epoch")
 _DRAW_STREAM = int.from_bytes(b"draw")
 
 
 def shard(n: int, rank: int, size: int, seed: int) -> Tensor:
-    """The examples of one rank, [n // size or one more] int64: a random split of 0..n-1, disjoint and covering.
+    """Return the indices (int64) of the examples in the shard of `rank`.
+
+    The shards of the `size` ranks form a random partition of 0..n-1, and their lengths differ by at most one.
 
     Raises:
-        UsageError: more workers than examples, or no such rank.
+        UsageError: There are more workers than examples, or `rank` is out of range.
     """
     _check_workers(n, size)
     _check_rank(rank, size)
@@ -42,43 +44,44 @@ def shard(n: int, rank: int, size: int, seed: int) -> Tensor:
 
 @lru_cache(maxsize=1)
 def _order(n: int, seed: int) -> Tensor:
-    """All examples in the order in which they are dealt out. Kept: the ranks of a simulated world ask one by one."""
+    """Return the permutation that is sliced into shards. It is cached because each simulated rank requests it."""
     return torch.randperm(n, generator=generator(_SHARD_STREAM, seed))
 
 
 def shard_length(n: int, rank: int, size: int) -> int:
-    """The number of examples of `shard(n, rank, size, ...)`: the first n % size ranks have one more."""
+    """Return the number of examples in the shard of `rank`. The first `n % size` ranks have one extra example."""
     return n // size + (rank < n % size)
 
 
 def steps_per_epoch(n: int, size: int, batch_size: int) -> int:
-    """The number of batches in an epoch, the same on every rank: the largest shard over `batch_size`, rounded up.
+    """Return the number of batches per epoch on every rank: the largest shard divided by `batch_size`, rounded up.
 
     Raises:
-        UsageError: as `check_sharding`.
+        UsageError: There are more workers than examples, or `batch_size` does not fit the shards.
     """
     check_sharding(n, size, batch_size)
     return -(-shard_length(n, 0, size) // batch_size)
 
 
 def smallest_batch(n: int, size: int, batch_size: int) -> int:
-    """The number of examples of the smallest batch of any rank, in step or at its own pace.
+    """Return the size of the smallest batch that any rank gets, in synchronous or asynchronous training.
 
     Raises:
-        UsageError: as `check_sharding`.
+        UsageError: There are more workers than examples, or `batch_size` does not fit the shards.
     """
-    in_step = n // size // steps_per_epoch(n, size, batch_size)
+    synchronous = n // size // steps_per_epoch(n, size, batch_size)
     lengths = (n // size, shard_length(n, 0, size))
-    return min(in_step, *(length // -(-length // batch_size) for length in lengths))
+    return min(synchronous, *(length // -(-length // batch_size) for length in lengths))
 
 
 def epoch_batches(n: int, epoch: int, rank: int, size: int, seed: int, batch_size: int) -> list[Tensor]:
-    """The batches of one rank in one epoch: `steps_per_epoch` tensors of positions in its shard, int64.
+    """Return the batches of `rank` in `epoch`, as `steps_per_epoch` int64 tensors of positions in its shard.
 
-    Each position occurs exactly once; batches differ by at most one example and never exceed `batch_size`.
+    Each position occurs exactly once. Batch sizes differ by at most one and never exceed `batch_size`.
 
     Raises:
-        UsageError: as `check_sharding`, or no such rank.
+        UsageError: There are more workers than examples, `batch_size` does not fit the shards, or `rank` is out of
+            range.
     """
     steps = steps_per_epoch(n, size, batch_size)
     _check_rank(rank, size)
@@ -87,47 +90,50 @@ def epoch_batches(n: int, epoch: int, rank: int, size: int, seed: int, batch_siz
 
 
 def pass_batches(length: int, epoch: int, rank: int, seed: int, batch_size: int) -> list[Tensor]:
-    """As `epoch_batches`, of a shard of any `length`; how many batches there are depends on it alone."""
+    """Shuffle the positions in a shard of `length` examples and split them into batches of at most `batch_size`.
+
+    Unlike in `epoch_batches`, the number of batches does not depend on the shards of other ranks.
+    """
     order = torch.randperm(length, generator=generator(_EPOCH_STREAM, seed, epoch, rank))
     return list(torch.tensor_split(order, -(-length // batch_size)))
 
 
 def drawn(n: int, fraction: float, number: int, stream: int, seed: int) -> Tensor:
-    """The random draw of this `number` from n examples, without replacement: a `fraction` of them, at least one.
+    """Sample a `fraction` of the indices 0..n-1 without replacement, and at least one.
 
-    Draws of one `stream` (a rank, say) do not depend on those of another.
+    `number` counts the successive samples of one RNG `stream`, such as a rank. Streams are independent.
     """
     count = min(max(round(fraction * n), 1), n)
     return torch.randperm(n, generator=generator(_DRAW_STREAM, seed, number, stream))[:count]
 
 
 def check_sharding(n: int, size: int, batch_size: int) -> None:
-    """Check that `n` examples can be cut for `size` workers into batches of at most `batch_size`, none empty.
+    """Check that `n` examples can be split among `size` workers into non-empty batches of at most `batch_size`.
 
     Raises:
-        UsageError: more workers than examples, or a batch size that does not fit the shards.
+        UsageError: There are more workers than examples, or `batch_size` does not fit the shards.
     """
     _check_workers(n, size)
     if batch_size < 1:
-        raise UsageError(f"the batch size is {batch_size}: it must be 1 or more.")
+        raise UsageError(f"The batch size must be at least 1, got {batch_size}.")
     smallest, uneven = n // size, n % size != 0
     if batch_size > smallest:
         fewer = "" if size == 1 else ", or fewer workers"
         raise UsageError(
-            f"batch size {batch_size} is larger than {_smallest_shard(n, size)}: "
-            f"use {flag('batch_size')} {smallest} or fewer{fewer}."
+            f"Batch size {batch_size} is larger than {_describe_smallest_shard(n, size)}. "
+            f"Use {flag('batch_size')} {smallest} or less{fewer}."
         )
     if batch_size == 1 and uneven:
         # Larger batches absorb the difference of one example; batches of one would leave a rank without any.
         workers = next(count for count in range(size, 0, -1) if n % count == 0)
         larger = f"{flag('batch_size')} 2 or more, or " if smallest > 1 else ""
         raise UsageError(
-            f"{n} examples do not divide evenly among {size} workers, so with batch size 1 some would have none in the "
-            f"last step: use {larger}{workers} worker{'s' * (workers > 1)}."
+            f"{n} examples do not divide evenly among {size} workers, so with batch size 1 some workers would have an "
+            f"empty last batch. Use {larger}{workers} worker{'s' * (workers > 1)}."
         )
 
 
-def _smallest_shard(n: int, size: int) -> str:
+def _describe_smallest_shard(n: int, size: int) -> str:
     if size == 1:
         return f"the {n} examples"
     spread = f"on each of {size} workers" if n % size == 0 else f"of {n} on {size} workers"
@@ -136,61 +142,65 @@ def _smallest_shard(n: int, size: int) -> str:
 
 def _check_workers(n: int, size: int) -> None:
     if size < 1:
-        raise UsageError(f"the number of workers is {size}: it must be 1 or more.")
+        raise UsageError(f"The number of workers must be at least 1, got {size}.")
     if size > n:
-        raise UsageError(f"{size} workers but only {n} examples: use {max(n, 1)} workers or fewer, or more data.")
+        raise UsageError(f"Cannot split {n} examples among {size} workers. Use at most {max(n, 1)}, or add data.")
 
 
 def _check_rank(rank: int, size: int) -> None:
     if not 0 <= rank < size:
-        raise UsageError(f"there is no rank {rank} among {size} workers: ranks run from 0 to {size - 1}.")
-
-
-# Examples dealt to workers by their classes, as in federated learning. Every worker gets as many.
-#
-# sorted:K          sorted by class, cut into K runs a worker, which are dealt at random (McMahan et al. 2017: K = 2)
-# dirichlet:ALPHA   each worker draws its shares of the classes from Dirichlet(α p), where p holds the class frequencies
-#                   (Hsu, Qi & Brown 2019), and examples by them while there are any. α is ALPHA times the number of
-#                   classes, so equally frequent classes have the concentration ALPHA each.
+        raise UsageError(f"Rank {rank} is out of range for {size} workers. Use a rank from 0 to {size - 1}.")
 
 
 SHUFFLED = "shuffled"
 _STREAM = int.from_bytes(b"deal")
 
 
-def arranged(labels: Tensor, deal: str, workers: int, seed: int, *, uniform_prior: bool = False) -> Tensor:
-    """An order [n] of the examples in which `shard` gives each worker what `deal` says.
+def arranged(labels: Tensor, partition: str, workers: int, seed: int, *, uniform_prior: bool = False) -> Tensor:
+    """Return a permutation [n] of the examples after which `shard` yields a non-IID partition by class.
 
-    With `uniform_prior`, Dirichlet shares are drawn around equal shares instead of the class frequencies. Runs that
-    were started with that partition need it to resume.
+    Shard sizes are unchanged. Two partitions from federated learning are supported:
+
+    - `sorted:K` sorts the examples by class, splits them into K blocks per worker and assigns the blocks at random
+      (McMahan et al. 2017 use K = 2).
+    - `dirichlet:ALPHA` draws each worker's class proportions from Dirichlet(α p), where p holds the class frequencies
+      (Hsu, Qi & Brown 2019), and samples by these proportions from the remaining examples. α is ALPHA times the number
+      of classes, so equally frequent classes each have the concentration ALPHA.
+
+    With `uniform_prior`, p is uniform instead. Runs that were started with that partition need it to resume.
     """
-    n, (kind, number), chance = len(labels), _parsed(deal), numpy_generator(_STREAM, seed)
-    places = [shard(n, rank, workers, seed) for rank in range(workers)]
-    by_class = np.lexsort((chance.random(n), labels.numpy()))
+    n, (kind, number), rng = len(labels), _parse_partition(partition), numpy_generator(_STREAM, seed)
+    shards = [shard(n, rank, workers, seed) for rank in range(workers)]
+    by_class = np.lexsort((rng.random(n), labels.numpy()))
     if kind == "sorted":
-        runs = np.array_split(by_class, min(n, int(number) * workers))
-        dealt = [runs[one] for one in chance.permutation(len(runs))] if number > 1 else runs
+        blocks = np.array_split(by_class, min(n, int(number) * workers))
+        assigned = [blocks[block] for block in rng.permutation(len(blocks))] if number > 1 else blocks
     else:
-        left, dealt = np.bincount(labels.numpy()), list[Any]()
-        ends = left.cumsum()
-        present = left > 0
-        prior = np.ones(len(left)) if uniform_prior else np.where(present, left * present.sum() / n, 1.0)
-        for own in places:
-            shares, wanted = chance.dirichlet(number * prior) + 1e-300, len(own)
-            while wanted:
-                odds = shares * (left > 0)
-                taken = np.minimum(chance.multinomial(wanted, odds / odds.sum()), left)
-                dealt += [by_class[start : start + count] for start, count in zip(ends - left, taken, strict=True)]
-                left, wanted = left - taken, wanted - taken.sum()
-    return torch.from_numpy(np.concatenate(dealt))[torch.cat(places).argsort()]
+        remaining, assigned = np.bincount(labels.numpy()), list[Any]()
+        ends = remaining.cumsum()
+        present = remaining > 0
+        prior = np.ones(len(remaining)) if uniform_prior else np.where(present, remaining * present.sum() / n, 1.0)
+        for indices in shards:
+            shares, needed = rng.dirichlet(number * prior) + 1e-300, len(indices)
+            while needed:
+                odds = shares * (remaining > 0)
+                taken = np.minimum(rng.multinomial(needed, odds / odds.sum()), remaining)
+                assigned += [
+                    by_class[start : start + count] for start, count in zip(ends - remaining, taken, strict=True)
+                ]
+                remaining, needed = remaining - taken, needed - taken.sum()
+    return torch.from_numpy(np.concatenate(assigned))[torch.cat(shards).argsort()]
 
 
-def _parsed(deal: str) -> tuple[str, float]:
-    kind, _, text = ("sorted:1" if deal == "sorted" else deal).partition(":")
+def _parse_partition(partition: str) -> tuple[str, float]:
+    kind, _, text = ("sorted:1" if partition == "sorted" else partition).partition(":")
     try:
         number = {"sorted": int, "dirichlet": float}[kind](text)
     except (KeyError, ValueError):
         number = 0
     if not 0 < number < math.inf:
-        raise UsageError(f"{flag('deal')} {deal} is none of {SHUFFLED}, sorted, sorted:2 and dirichlet:0.3: use such.")
+        raise UsageError(
+            f"Invalid {flag('deal')} '{partition}'. Use {SHUFFLED}, sorted, sorted:K (such as sorted:2) or "
+            "dirichlet:ALPHA (such as dirichlet:0.3)."
+        )
     return kind, number

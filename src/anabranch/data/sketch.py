@@ -1,4 +1,4 @@
-"""A few numbers of a data set, which tell it from another without reading it all."""
+"""Dataset fingerprints, which detect changed data without reading all examples."""
 
 import json
 from dataclasses import asdict, dataclass
@@ -11,22 +11,22 @@ from anabranch.data.examples import Examples
 from anabranch.data.lazy.lazy_dataset import Asked
 from anabranch.utils.notices import notice
 
-ROWS = 64  # of each part, spread evenly over it
-TOLERANCE = 1e-3  # of the largest value: processors round a mean, by which features are scaled, each in its own way
+ROWS = 64  # Number of evenly spaced rows that are sampled from each split.
+TOLERANCE = 1e-3  # Relative to the largest value. CPUs round the statistics that scale the features differently.
 
-_KNOWN: WeakKeyDictionary[Asked, list[tuple[float, ...]]] = WeakKeyDictionary()
+_CHECKSUM_CACHE: WeakKeyDictionary[Asked, list[tuple[float, ...]]] = WeakKeyDictionary()
 
 
 @dataclass(frozen=True)
-class Sketch:
-    """What is remembered of a data set.
+class Fingerprint:
+    """Sizes and checksums that identify a dataset, used to check that ranks and resumed runs see the same data.
 
     Attributes:
-        examples: in the training part.
-        test_examples: in the other part.
-        features: of each example.
-        classes: 0 without labels.
-        values: of the features and of the labels of both parts: weighted sums of some examples' own.
+        examples: Number of training examples.
+        test_examples: Number of test examples.
+        features: Number of features per example.
+        classes: Number of classes. 0 for unlabeled data.
+        values: Weighted row sums of the features and labels of a sample of the training and test examples.
     """
 
     examples: int
@@ -36,55 +36,61 @@ class Sketch:
     values: tuple[tuple[float, ...], ...]
 
     def as_json(self) -> str:
-        """As text, of which `from_json` makes the same sketch."""
+        """Serialize the fingerprint as JSON text that `from_json` can read."""
         return json.dumps(asdict(self))
 
     @classmethod
-    def from_json(cls, text: str) -> "Sketch":
-        """What `as_json` wrote.
+    def from_json(cls, text: str) -> "Fingerprint":
+        """Parse the JSON text that `as_json` returned.
 
         Raises:
-            ValueError: it wrote no such text.
+            ValueError: The text is not a valid fingerprint.
         """
         try:
             content = json.loads(text)
             return cls(**content | {"values": tuple(map(tuple, content["values"]))})
         except (TypeError, KeyError) as error:
-            raise ValueError("this is the sketch of no data set") from error
+            raise ValueError("The dataset fingerprint has missing or invalid fields") from error
 
-    def difference(self, other: "Sketch") -> str | None:
-        """In words, what `other` has in place of what is here; None where both may be of one data set."""
+    def difference(self, other: "Fingerprint") -> str | None:
+        """Describe how `other` differs from this fingerprint, or return None if they match."""
         for name in ("examples", "test_examples", "features", "classes"):
-            mine, its = getattr(self, name), getattr(other, name)
-            if mine != its:
-                return f"{its:,} {name.replace('_', ' ')} in place of {mine:,}"
+            expected, actual = getattr(self, name), getattr(other, name)
+            if expected != actual:
+                return f"{actual:,} {name.replace('_', ' ')} instead of {expected:,}"
         if len(self.values) == len(other.values) and all(map(_close, self.values, other.values)):
             return None
-        return "other values"
+        return "different values"
 
 
-def sketch(train: Examples, test: Examples, classes: int) -> Sketch:
-    """The sketch of the data set of these two parts, scaled as for training.
+def compute_fingerprint(train: Examples, test: Examples, classes: int) -> Fingerprint:
+    """Compute the fingerprint of a dataset from its scaled training and test examples.
 
     Raises:
-        DataError: mapped features hold a NaN or an infinite value in one of the rows that are read.
+        DataError: A sampled row of memory-mapped features has a NaN or an infinite value.
     """
-    return Sketch(len(train), len(test), train.width, classes, (*_values(train), *_values(test)))
+    return Fingerprint(len(train), len(test), train.width, classes, (*_values(train), *_values(test)))
+
+
+Sketch = Fingerprint  # deprecated
+sketch = compute_fingerprint  # deprecated
 
 
 def _values(examples: Examples) -> list[tuple[float, ...]]:
-    """None where they are others each time that they are read."""
+    """Return the checksums of `examples`, or an empty list if two reads give different values."""
     if not isinstance(examples, Asked):
         return _read(examples)
-    if examples not in _KNOWN:  # simulated workers share them, and an item may take its time
-        _KNOWN[examples] = values = _read(examples)
+    if (
+        examples not in _CHECKSUM_CACHE
+    ):  # Cached, because simulated workers share the examples and items can be slow to read.
+        _CHECKSUM_CACHE[examples] = values = _read(examples)
         if values != _read(examples):
-            _KNOWN[examples] = []
+            _CHECKSUM_CACHE[examples] = []
             notice(
-                "items of the data are random in a way that no seed repeats, and so is this run: have them draw from "
-                "the global generators of torch, NumPy or Python, which are seeded for each item."
+                "The dataset returns random items that the seed does not control, so this run is not reproducible. Use "
+                "the global RNG of torch, NumPy or Python, which are seeded for each item."
             )
-    return _KNOWN[examples]
+    return _CHECKSUM_CACHE[examples]
 
 
 def _read(examples: Examples) -> list[tuple[float, ...]]:
@@ -92,17 +98,17 @@ def _read(examples: Examples) -> list[tuple[float, ...]]:
     last = count if isinstance(examples, Asked) and examples.in_turn else len(examples)
     rows = torch.linspace(0, last - 1, count, dtype=torch.float64).long()
     batch = examples.take(rows, torch.float64)
-    places, names = batch.inputs or ((batch.x,), {})
-    return [_sums(x) for x in (*places, *names.values(), batch.y) if x is not None]
+    args, kwargs = batch.inputs or ((batch.x,), {})
+    return [_weighted_row_sums(x) for x in (*args, *kwargs.values(), batch.y) if x is not None]
 
 
-def _sums(x: Tensor) -> tuple[float, ...]:
-    """Of each row; weighted, so that it matters which of its values is where."""
+def _weighted_row_sums(x: Tensor) -> tuple[float, ...]:
+    """Return a weighted sum of each row. The weights make it sensitive to the order of the values."""
     flat = x.double().reshape(len(x), -1)
     weights = 1 + torch.arange(flat.shape[1], dtype=torch.float64) % 7 / 7
     return tuple((flat @ weights).tolist())
 
 
-def _close(mine: tuple[float, ...], its: tuple[float, ...]) -> bool:
-    allowed = TOLERANCE * max(map(abs, mine), default=0.0)
-    return len(mine) == len(its) and all(abs(a - b) <= allowed for a, b in zip(mine, its, strict=True))
+def _close(expected: tuple[float, ...], actual: tuple[float, ...]) -> bool:
+    allowed = TOLERANCE * max(map(abs, expected), default=0.0)
+    return len(expected) == len(actual) and all(abs(a - b) <= allowed for a, b in zip(expected, actual, strict=True))

@@ -1,4 +1,4 @@
-"""Reading of named data sets, files and folders: whole for training, and in chunks for prediction."""
+"""Reading of named datasets, files and directories: all at once for training, and in chunks for prediction."""
 
 import importlib.util
 import os
@@ -13,7 +13,7 @@ import torch
 
 from anabranch.data.config import DataConfig
 from anabranch.data.dataset import Dataset
-from anabranch.data.division import Division, FindIds, Parts, assemble, divide
+from anabranch.data.division import DataSplits, FindIds, Parts, assemble, divide
 from anabranch.data.downloads import coursera_digits, mnist_folder
 from anabranch.data.formats.arrays.stored import NO_MEMORY
 from anabranch.data.formats.catalogue import FORMATS, NAMED, OF_TEXT, content_of, ending
@@ -23,7 +23,7 @@ from anabranch.data.formats.pictures.idx import read_idx_folder
 from anabranch.data.labels import Problem
 from anabranch.data.lazy.samples import array_of
 from anabranch.data.legacy.arrays import SUFFIXES, read_legacy_arrays
-from anabranch.data.legacy.rules import TODAY, Rules, translate_rules
+from anabranch.data.legacy.rules import CURRENT_RULES, Rules, translate_rules
 from anabranch.data.parts import as_stored, from_arrays, from_content
 from anabranch.data.preparation import Preparation
 from anabranch.data.program.frames import frame_content, is_frame
@@ -34,7 +34,7 @@ from anabranch.utils.formatting import quoted
 from anabranch.utils.notices import notice
 from anabranch.utils.torch_modes import with_default_modes
 
-_OF_A_RUN = "config.toml", "steps.jsonl"  # files that every run has in its folder
+_RUN_FILES = "config.toml", "steps.jsonl"  # Every run directory contains these files.
 
 
 @with_default_modes
@@ -49,7 +49,7 @@ def load(
     regression: bool = False,
     labels: str | None = None,
     header: Header | None = None,
-    rules: Rules = TODAY,
+    rules: Rules = CURRENT_RULES,
     dtype: torch.dtype = torch.float32,
     narrow: bool = False,
     problem: Problem | None = "classification",
@@ -60,23 +60,42 @@ def load(
     binarise: Binary | None = None,
     find_ids: FindIds | None = None,
 ) -> Dataset:
-    """Load a data set by its name in `SOURCES`, or from a path: a file of one of `FORMATS`, or a folder of images.
+    """Load a named dataset, a data file or a directory of images, and split and scale it for training.
 
-    Data without a test part of its own is split at random: `test_fraction` of it, chosen by `seed`, is held out.
-    With `validation_fraction` such a part of the training examples is held out in place of the test part, which is
-    left alone: to choose options by. `scale` is described at `scaling.fit`. Values are kept in
-    `dtype`, but for bytes, which stay bytes; so do, if `narrow`, pictures of whole numbers of any type, which take a
-    quarter of the memory then. Else they are scaled as those that a program gives, by their largest.
-    `categorical` whole numbers are encoded as words are; `binarise` is described at `scaling.Binary`.
-    `ignore` and `sample_weight` name columns of a table; `subsample` is the part of the training examples that is used.
-    `find_ids` decides whether the features are ids, which are not scaled.
-    `labels` names the column or array of the labels, and `header` says whether a text table has a header row.
-    `classes` is the number of classes, and `problem` says whether the labels are classes or regression targets.
-    `regression` is described at `as_dataset`. `rules` selects the behavior of an earlier release.
+    Args:
+        name_or_path: A name in `SOURCES` ("digits", "mnist", "coursera-digits"), or the path of a file in one of the
+            `FORMATS` or of a directory of images.
+        seed: Seed of the random splits.
+        test_fraction: Fraction of the examples held out for testing if the source has no test set.
+        scale: Feature scaling: "auto", "none", "minmax" or "standard". See `anabranch.data.fit`.
+        classes: Number of classes. Default: inferred from the labels.
+        validation_fraction: Fraction of the training examples to hold out for tuning hyperparameters. They are
+            returned as `test`, and the real test set is not used.
+        regression: Whether the labels are targets for a custom loss, which keep their values and shape. One
+            non-negative integer per example is still treated as a class index.
+        labels: Name of the column or array that holds the labels. Default: detected.
+        header: Whether a text table has a header row. Default: detected.
+        rules: Version of the loading behavior, for reproducing the runs of an earlier release.
+        dtype: Dtype of the scaled features. uint8 features are kept as uint8 and scaled per batch.
+        narrow: Whether images with integers from 0 to 255 in a wider dtype are converted to uint8 to save memory.
+            Otherwise they are divided by their maximum, like integer arrays passed from Python.
+        problem: "classification", "regression", or "auto" to decide from the labels.
+        ignore: Names of table columns to drop.
+        sample_weight: Name of the table column that holds the sample weights.
+        subsample: Fraction of the training examples to use.
+        categorical: Whether integer columns are one-hot encoded like text columns.
+        binarise: Method that binarizes the scaled features: "threshold", "inverted" or "sampled".
+        find_ids: Callback that decides whether the features are ids, such as tokens, which are not scaled.
 
     Raises:
-        UsageError: the name is unknown, the path does not exist, or an option is wrong.
-        DataError: the content is damaged or does not fit together, or its labels are years or keys.
+        UsageError: The name is unknown, the path does not exist, or an option is invalid.
+        DataError: The data are corrupt or inconsistent, or the labels look like years or ids rather than classes.
+
+    Example:
+        >>> from anabranch.data import load
+        >>> digits = load("digits")
+        >>> len(digits.train), len(digits.test), digits.classes, digits.image_shape
+        (1438, 359, 10, (8, 8))
     """
     config = build_config(locals())
     with in_memory(name_or_path):
@@ -93,7 +112,7 @@ def load_unscaled(
     validation_fraction: float = 0.0,
     labels: str | None = None,
     header: Header | None = None,
-    rules: Rules = TODAY,
+    rules: Rules = CURRENT_RULES,
     names: Sequence[str] | None = None,
     columns: Sequence[str] = (),
     label_column: str | None = None,
@@ -103,14 +122,16 @@ def load_unscaled(
     sample_weight: str | None = None,
     subsample: float = 1.0,
     categorical: bool = False,
-) -> Division:
+) -> DataSplits:
     """Load and split data like `load`, but leave the features unscaled.
 
     Without a `test_fraction` no test examples are held out. To read data for a trained model, pass its class `names`,
-    the names of its feature `columns` and its `label_column`, and its preprocessing as `known`.
+    the names of its feature `columns` and its `label_column`, and its preprocessing as `known`. The other arguments are
+    described in `load`.
 
     Raises:
-        UsageError, DataError: as `load`; or there is a label that is none of `names`.
+        UsageError: The name is unknown, the path does not exist, or an option is invalid.
+        DataError: The data are corrupt or inconsistent, or a label is not in `names`.
     """
     config = build_config(locals())
     encoding = known.encoding if known else () if columns else None
@@ -133,22 +154,22 @@ def build_config(arguments: Mapping[str, Any]) -> DataConfig:
 
 @contextmanager
 def in_memory(name: str) -> Iterator[None]:
-    """Say that the data are too large, where they are: no model has been made yet, which could be smaller."""
+    """Convert an out-of-memory error during loading to a `UsageError` that blames the data rather than the model."""
     try:
         yield
     except (MemoryError, RuntimeError) as error:
-        if isinstance(error, RuntimeError) and not any(words in str(error) for words in NO_MEMORY):
+        if isinstance(error, RuntimeError) and not any(pattern in str(error) for pattern in NO_MEMORY):
             raise
         raise UsageError(
-            f"there is not enough memory to read {name}: use a machine with more, or a part of the data."
+            f"Not enough memory to read {name}. Use a machine with more memory or a subset of the data."
         ) from error
 
 
 def read(name_or_path: str, config: DataConfig) -> Parts:
-    """Read all examples of a named data set, a file or a folder."""
+    """Read all examples of a named dataset, a file or a directory."""
     if (config.schema.ignored or config.schema.weights) and ending(Path(name_or_path)) not in NAMED:
         option = flag("ignore" if config.schema.ignored else "sample_weight")
-        raise UsageError(f"{option} names a column of a table, which {name_or_path} is not: leave it out.")
+        raise UsageError(f"{option} selects table columns, but {name_or_path} is not a table. Remove the option.")
     if name_or_path in SOURCES:
         return _read_named(name_or_path, config)
     return _read_path(existing(name_or_path), config)
@@ -156,11 +177,11 @@ def read(name_or_path: str, config: DataConfig) -> Parts:
 
 def _read_named(name: str, config: DataConfig) -> Parts:
     if config.problem == "regression":
-        raise UsageError(f"{name} has classes, and no numbers to predict: give a regression other data.")
+        raise UsageError(f"Cannot run a regression on {name}, which is a classification dataset. Use other data.")
     if config.labels is not None:
-        notice(f"{name} has labels of its own: '{config.labels}' is not used.")
+        notice(f"Ignoring labels '{config.labels}', because the dataset {name} has fixed labels.")
     if config.header is not None:
-        notice(f"{name} is no table of text: header '{config.header}' is not used.")
+        notice(f"Ignoring header '{config.header}', because {name} is not a text table.")
     return SOURCES[name]()
 
 
@@ -169,11 +190,13 @@ def _read_path(path: Path, config: DataConfig) -> Parts:
     if behavior.fixed_array_names and suffix in SUFFIXES:
         return read_legacy_arrays(path, regression=config.regression)
     content = content_of(path, config.labels, config.schema, header=config.header, behavior=behavior)
-    for sentence in content.notes:
-        notice(sentence)
+    for message in content.notes:
+        notice(message)
     if behavior.raw_labels:
         if content.words is not None:
-            raise UsageError(f"{path} has words or gaps, which {flag('rules')} 1 does not read: leave that out.")
+            raise UsageError(
+                f"{flag('rules')} 1 does not support the categorical or missing values in {path}. Remove the option."
+            )
         return from_arrays(content.x, content.y, content.x_test, content.y_test, str(path))
     # Only MATLAB counts from 1. In all other files the labels are the output indices of a user's module.
     own_numbers = config.own_module and suffix != ".mat"
@@ -181,42 +204,42 @@ def _read_path(path: Path, config: DataConfig) -> Parts:
 
 
 def existing(name: str) -> Path:
-    """The file or folder that this names."""
-    path = _expanded(name)
+    """Return `name` as the path of an existing data file or directory, or raise `UsageError`."""
+    path = _expand_user(name)
     separators = {os.sep, os.altsep} - {None}
     looks_like_path = path.suffix.lower() in FORMATS or any(sign in name for sign in separators if sign)
     if not name or not (looks_like_path or path.exists()):
-        raise unknown_name("data set", name, SOURCES)
+        raise unknown_name("dataset", name, SOURCES)
     if not path.exists():
-        raise UsageError(f"there is no data at {path}: give the path of an existing file or folder.")
-    if all((path / name).is_file() for name in _OF_A_RUN):
+        raise UsageError(f"Data path {path} does not exist. Pass an existing file or directory.")
+    if all((path / name).is_file() for name in _RUN_FILES):
         raise UsageError(
-            f"{path} is the folder of a run, which holds no data: name a data set, or a file. "
-            f"How a program loads the run's network is told by  anabranch export {quoted(path)}"
+            f"Expected a dataset name or a data file, but {path} is a run directory. "
+            f"To see how to load its model in Python, run: anabranch export {quoted(path)}"
         )
     return path
 
 
-def _expanded(name: str) -> Path:
+def _expand_user(name: str) -> Path:
     try:
         return Path(name).expanduser()
     except RuntimeError as error:  # there is no such user
-        raise UsageError(f"there is no home folder for {name}: give the path without ~.") from error
+        raise UsageError(f"Cannot find the home directory in {name}. Pass the path without ~.") from error
 
 
 def _digits() -> Parts:
-    table = _digits_table()  # whole numbers from 0 to 16: as integers they follow the rule for integers
+    table = _digits_table()  # The pixels are integers from 0 to 16, so they are scaled by their maximum.
     return from_arrays(table[:, :-1].reshape(-1, 8, 8), table[:, -1], None, None, "digits")
 
 
 def _digits_table() -> Array:
-    """Pixels and label of each of scikit-learn's digits: [1797, 65] int16.
+    """Return scikit-learn's digits as an int16 array [1797, 65] of 64 pixels and the label.
 
-    Importing scikit-learn takes as long as importing torch; so its file is read without that, where it is found.
+    The data file is read directly if possible, because importing scikit-learn takes as long as importing torch.
     """
-    found = importlib.util.find_spec("sklearn")
-    for place in (found and found.submodule_search_locations) or []:
-        file = Path(place) / "datasets" / "data" / "digits.csv.gz"
+    spec = importlib.util.find_spec("sklearn")
+    for directory in (spec and spec.submodule_search_locations) or []:
+        file = Path(directory) / "datasets" / "data" / "digits.csv.gz"
         if file.is_file():
             return np.loadtxt(file, np.int16, delimiter=",")
     from sklearn.datasets import load_digits
@@ -225,43 +248,47 @@ def _digits_table() -> Array:
     return np.column_stack([digits.data, digits.target]).astype(np.int16)
 
 
-def _named(content: Content, name: str) -> Parts:
-    """Scaled by its type, as ever."""
+def _convert_named(content: Content, name: str) -> Parts:
+    """Convert the arrays of a named dataset, whose features are scaled by their dtype in every release."""
     return from_arrays(content.x, content.y, content.x_test, content.y_test, name)
 
 
 SOURCES: dict[str, Callable[[], Parts]] = {
     "digits": _digits,
-    "mnist": lambda: _named(read_idx_folder(mnist_folder()), "mnist"),
-    "coursera-digits": lambda: _named(coursera_digits(), "coursera-digits"),
+    "mnist": lambda: _convert_named(read_idx_folder(mnist_folder()), "mnist"),
+    "coursera-digits": lambda: _convert_named(coursera_digits(), "coursera-digits"),
 }
 
-
-# Rows for prediction are read in chunks, so that text tables and memory-mapped arrays need not fit in memory.
 
 _CHUNK_VALUES = 1 << 22
 
 
 def in_parts(rows: Any, labels: str | None, schema: Schema, header: Header | None) -> Iterator[Content]:
-    """All `rows`, each with its origin; those of a test part come last."""
-    wholes = (
+    """Yield the rows to predict in chunks, with the source location of each row. Test rows come last.
+
+    `rows` is a path, a dataset name or in-memory data. Text tables and memory-mapped arrays need not fit in memory.
+    """
+    contents = (
         _read_rows(os.fspath(rows), labels, schema, header)
         if isinstance(rows, str | os.PathLike)
         else [_convert_rows(rows, schema)]
     )
     count = 0
-    for whole in wholes:
-        for x, y, origin in ((whole.x, whole.y, whole.origin), (whole.x_test, whole.y_test, whole.origin_test)):
+    for content in contents:
+        for x, y, origin in (
+            (content.x, content.y, content.origin),
+            (content.x_test, content.y_test, content.origin_test),
+        ):
             if x is None or not x.size:
                 continue
             origin, step = origin or Origin("index", count + np.arange(len(x))), max(1, _CHUNK_VALUES // x[0].size)
             y = None if y is None or y.size != len(x) else y.reshape(-1)
             for part in (slice(start, start + step) for start in range(0, len(x), step)):
-                here = replace(origin, places=origin.places[part])
-                yield replace(whole, x=x[part], y=None if y is None else y[part], origin=here)
+                chunk_origin = replace(origin, places=origin.places[part])
+                yield replace(content, x=x[part], y=None if y is None else y[part], origin=chunk_origin)
             count += len(x)
     if not count:
-        raise DataError("there are no rows to predict: give some.")
+        raise DataError("The input has no rows to predict. Pass at least one row.")
 
 
 def _read_rows(name: str, labels: str | None, schema: Schema, header: Header | None) -> Iterator[Content]:
@@ -291,7 +318,9 @@ def _convert_rows(rows: Any, schema: Schema) -> Content:
             single = isinstance(rows, Mapping) and not any(map(np.ndim, rows.values()))
             rows = pd.DataFrame([rows] if single else rows)
         elif not is_frame(rows) and (rows := array_of(rows)).ndim < 2 and schema.width != 1:
-            raise ValueError(f"their shape is {list(rows.shape)}")
+            raise ValueError(f"Expected at least 2 dimensions, got shape {list(rows.shape)}")
     except (TypeError, ValueError) as error:
-        raise UsageError(f"these are no rows ({error}): give an array [n, …], a data frame or a path.") from error
+        raise UsageError(
+            f"Cannot read the input as rows ({error}). Pass an array [n, …], a DataFrame or a path."
+        ) from error
     return frame_content(rows, None, schema) if is_frame(rows) else Content(rows)

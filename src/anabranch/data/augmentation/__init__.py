@@ -1,1 +1,1 @@
-"""Random augmentation: training pictures moved, turned and bent, anew in every epoch."""
+"""Data augmentation: random affine and elastic transforms of the training images, resampled in every epoch."""

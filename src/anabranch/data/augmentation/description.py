@@ -1,4 +1,4 @@
-"""What `--augment` says: `rotate=15,scale=0.12,elastic=34:4`, or the name of a usual recipe."""
+"""Parsing of `--augment`: a list of transforms such as `rotate=15,scale=0.12,elastic=34:4`, or a preset name."""
 
 import math
 import re
@@ -11,22 +11,22 @@ RECIPES = {
     "digits": "rotate=15,scale=0.12,shear=0.2,shift=2",
     "photos": "flip,crop=4",
 }
-"""Names for usual descriptions: of handwriting, which has no mirror images, and of photographs."""
+"""Augmentation presets for handwriting, which must not be flipped, and for photographs."""
 
 
 @dataclass(frozen=True)
 class Augmentation:
-    """The ranges in which every picture is changed at random; 0 leaves it as it is.
+    """The ranges of the random transforms applied to each training image. 0 disables a transform.
 
     Attributes:
-        rotate: the most degrees by which it is turned, either way.
-        scale: the most by which it grows or shrinks, as a fraction of its size.
-        shear: the most pixels by which a row slides aside for each row between it and the middle.
-        shift: the most pixels by which it moves, along each axis.
-        elastic: α, the strength of an elastic deformation (Simard, Steinkraus & Platt 2003).
-        smoothness: σ of its Gaussian, in pixels.
-        flip: whether every other picture, by chance, is its mirror image.
-        crop: the most whole pixels by which it moves along each axis, as a random crop of a padded picture does.
+        rotate: Maximum rotation in degrees, in either direction.
+        scale: Maximum change of size, as a fraction of the image size.
+        shear: Maximum horizontal shear, in pixels per row of distance from the center.
+        shift: Maximum translation along each axis, in pixels.
+        elastic: Strength α of the elastic deformation (Simard, Steinkraus & Platt 2003).
+        smoothness: Standard deviation σ of the Gaussian that smooths the elastic deformation, in pixels.
+        flip: Whether images are flipped horizontally with probability 0.5.
+        crop: Maximum integer translation along each axis in pixels, equivalent to a random crop of a padded image.
     """
 
     rotate: float = 0.0
@@ -40,58 +40,60 @@ class Augmentation:
 
     @classmethod
     def parse(cls, text: str) -> "Augmentation":
-        """What `text` describes: terms between commas; those that follow a recipe change it."""
+        """Parse a comma-separated list of transforms. It may start with a preset, which later entries override."""
         first, *others = terms = [term.strip() for term in text.split(",")]
         base = cls.parse(RECIPES[first]) if first in RECIPES else cls()
         terms = others if first in RECIPES else terms
         names = [term.partition("=")[0] for term in terms]
-        if twice := next((name for name in names if names.count(name) > 1), None):
-            raise _wrong(text, f"'{twice}' stands twice")
-        return replace(base, **{field: value for term in terms for field, value in _read(text, term).items()})
+        if duplicate := next((name for name in names if names.count(name) > 1), None):
+            raise _parse_error(text, f"'{duplicate}' appears more than once. Specify it only once")
+        return replace(base, **{field: value for term in terms for field, value in _parse_term(text, term).items()})
 
     @property
     def reach(self) -> float:
-        """The most pixels by which a picture is moved along an axis."""
+        """Maximum total translation along an axis, in pixels."""
         return self.shift + self.crop
 
 
 _LIMITS = {"rotate": 180.0, "scale": 0.9, "shear": 2.0, "shift": math.inf, "elastic": 1000.0}
-_LIKE = ("rotate=15", "scale=0.12", "shear=0.2", "shift=2", "elastic=34:4", "flip", "crop=4")
+_EXAMPLE_TERMS = ("rotate=15", "scale=0.12", "shear=0.2", "shift=2", "elastic=34:4", "flip", "crop=4")
 
 
-def _read(text: str, term: str) -> dict[str, Any]:
-    """The fields that one term of `text` sets."""
+def _parse_term(text: str, term: str) -> dict[str, Any]:
+    """Parse one comma-separated `term` of `text` into values for the fields of `Augmentation`."""
     name, equals, value = term.partition("=")
     if name == "flip" and not equals:
         return {"flip": True}
     if name == "crop":
         if not re.fullmatch("0*[1-9][0-9]{0,5}", value):
-            raise _wrong(text, f"'{term}' needs a whole number of pixels, such as crop=4")
+            raise _parse_error(text, f"'{term}' needs a positive integer number of pixels, such as crop=4")
         return {"crop": int(value)}
     if name == "elastic":
         strength, colon, smoothness = value.partition(":")
-        found = {"elastic": _number(text, term, strength, _LIMITS[name])}
-        return found | ({"smoothness": _number(text, term, smoothness, 100.0)} if colon else {})
+        values = {"elastic": _parse_number(text, term, strength, _LIMITS[name])}
+        return values | ({"smoothness": _parse_number(text, term, smoothness, 100.0)} if colon else {})
     if name in _LIMITS:
-        return {name: _number(text, term, value, _LIMITS[name])}
+        return {name: _parse_number(text, term, value, _LIMITS[name])}
     if name in RECIPES:
-        raise _wrong(text, f"'{name}' must come first")
+        raise _parse_error(text, f"the preset '{name}' must come first")
     if not name or name == "flip":
-        raise _wrong(text, f"'{term}' is no term: use {', '.join(RECIPES)}, or some of {', '.join(_LIKE)}")
-    raise unknown_name(f"term of {flag('augment')}", name, [*RECIPES, "flip", "crop", *_LIMITS])
+        raise _parse_error(
+            text, f"cannot parse '{term}'. Use {', '.join(RECIPES)}, or transforms such as {', '.join(_EXAMPLE_TERMS)}"
+        )
+    raise unknown_name(f"{flag('augment')} transform", name, [*RECIPES, "flip", "crop", *_LIMITS])
 
 
-def _number(text: str, term: str, value: str, most: float) -> float:
+def _parse_number(text: str, term: str, value: str, maximum: float) -> float:
     try:
         number = float(value)
     except ValueError:
         number = math.nan
-    if not 0 < number <= most or math.isinf(number):
-        limit = f" and at most {most:g}" if math.isfinite(most) else ""
-        like = next(each for each in _LIKE if each.startswith(term.partition("=")[0]))
-        raise _wrong(text, f"'{term}' needs a number above 0{limit}, such as {like}")
+    if not 0 < number <= maximum or math.isinf(number):
+        limit = f" and at most {maximum:g}" if math.isfinite(maximum) else ""
+        example = next(candidate for candidate in _EXAMPLE_TERMS if candidate.startswith(term.partition("=")[0]))
+        raise _parse_error(text, f"'{term}' needs a number above 0{limit}, such as {example}")
     return number
 
 
-def _wrong(text: str, why: str) -> UsageError:
-    return UsageError(f"{flag('augment')} '{text}': {why}.")
+def _parse_error(text: str, reason: str) -> UsageError:
+    return UsageError(f"Invalid {flag('augment')} '{text}': {reason}.")

@@ -1,4 +1,4 @@
-"""Training pictures as they are augmented in an epoch, computed when they are read."""
+"""Augmented training images, computed on the fly when a batch is read."""
 
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -25,20 +25,22 @@ from anabranch.seeding import derive_seed
 from anabranch.types import Batch
 from anabranch.utils.cores import set_threads
 
-_DRAWS = 8  # numbers of a picture; each term has its own, so that another one changes none of them
+_DRAWS = 8  # Random numbers per image. Each transform has its own, so enabling one does not change the others.
 
 
 @dataclass(frozen=True, eq=False)
 class Moves:
-    """What happens to the content of each picture, about its centre and in this order; all [n] float64.
+    """The parameters of one affine transform per image, each a float64 array [n].
+
+    The transforms are applied about the image center, in the order of the attributes.
 
     Attributes:
-        mirrored: -1 where left and right change places, else 1.
-        slant: pixels to the right for each pixel down.
-        size: factor of both axes.
-        turn: clockwise, in radians.
-        right: pixels.
-        down: pixels.
+        mirrored: -1 for a horizontal flip, otherwise 1.
+        slant: Shear, in pixels to the right per pixel down.
+        size: Scale factor of both axes.
+        turn: Clockwise rotation in radians.
+        right: Horizontal translation in pixels.
+        down: Vertical translation in pixels.
     """
 
     mirrored: Array
@@ -50,7 +52,7 @@ class Moves:
 
     @classmethod
     def drawn(cls, ranges: Augmentation, seeds: Array) -> "Moves":
-        """Those of the pictures with these `seeds` [n] uint64, uniform in `ranges`."""
+        """Sample one transform per image uniformly within `ranges`, from the images' `seeds` ([n], uint64)."""
         draws = (seeds_of(seeds, np.arange(_DRAWS)[:, None]) >> np.uint64(11)) * 2.0**-53  # in [0, 1)
         turn, size, slant, right, down = 2 * draws[:5] - 1
         across, along = np.floor(draws[5:7] * (2 * ranges.crop + 1)) - ranges.crop
@@ -64,7 +66,7 @@ class Moves:
         )
 
     def sources(self, height: int, width: int) -> Array:
-        """Where each pixel comes from, as `kernels.warp` takes it: the inverse map, [n, 2, 3] float32."""
+        """Return the inverse affine matrices ([n, 2, 3], float32) that `kernels.warp` uses to find source pixels."""
         cos, sin = np.cos(self.turn) / self.size, np.sin(self.turn) / self.size
         linear = np.array(
             [[self.mirrored * (cos + self.slant * sin), self.mirrored * (sin - self.slant * cos)], [-sin, cos]]
@@ -76,24 +78,24 @@ class Moves:
 
 
 def noise_seeds(seeds: Array) -> Array:
-    """Of the noise that bends the pictures with these `seeds` [n] uint64: what follows the numbers that move them."""
+    """Derive the seeds of the elastic noise from the images' `seeds` ([n], uint64), independent of the affine draws."""
     return seeds_of(seeds, np.array(_DRAWS))
 
 
 def smoothing(side: int, deviation: float) -> Array:
-    """The matrix [side, side] float32 that smooths a line of noise by a Gaussian of this standard deviation.
+    """Return the float32 matrix [side, side] that smooths a line of noise with a Gaussian of the given `deviation`.
 
-    At the ends, where a part of the Gaussian is missing, the rest is made stronger, so that noise keeps the same
-    variance everywhere.
+    Near the borders, where the Gaussian is truncated, the weights are rescaled so that the noise has the same variance
+    everywhere.
     """
-    reach = int(np.ceil(4 * deviation))
-    whole = np.exp(-0.5 * (np.arange(-reach, reach + 1) / deviation) ** 2)
-    whole /= whole.sum()
-    places = np.arange(side)
-    apart = places[:, None] - places
-    found = np.where(abs(apart) <= reach, whole[np.clip(apart + reach, 0, 2 * reach)], 0.0)
-    strength = np.sqrt((whole**2).sum() / (found**2).sum(axis=1, keepdims=True))
-    return np.asarray(found * strength, np.float32)
+    radius = int(np.ceil(4 * deviation))
+    kernel = np.exp(-0.5 * (np.arange(-radius, radius + 1) / deviation) ** 2)
+    kernel /= kernel.sum()
+    positions = np.arange(side)
+    distance = positions[:, None] - positions
+    weights = np.where(abs(distance) <= radius, kernel[np.clip(distance + radius, 0, 2 * radius)], 0.0)
+    strength = np.sqrt((kernel**2).sum() / (weights**2).sum(axis=1, keepdims=True))
+    return np.asarray(weights * strength, np.float32)
 
 
 _STREAM = int.from_bytes(b"augment")
@@ -102,9 +104,10 @@ _STREAM = int.from_bytes(b"augment")
 def augmented(
     dataset: Dataset, ranges: Augmentation | None, seed: int, *, ahead: bool = False
 ) -> "Examples | Augmented":
-    """The training examples of `dataset`, which every epoch changes within `ranges`; None leaves them as they are.
+    """Return the training examples of `dataset` with random augmentation within `ranges`, or unchanged for None.
 
-    Another thread may change them `ahead`, unless a program's own code makes them, which may use what all share.
+    With `ahead`, a background thread prefetches batches. Lazily read datasets are never prefetched, because user code
+    produces their items and may use shared state.
     """
     if ranges is None:
         return dataset.train
@@ -115,17 +118,17 @@ def augmented(
 
 @dataclass(frozen=True, eq=False)
 class Augmented:
-    """`examples` as they are; and, in an epoch, changed at random within `ranges`.
+    """A view of training images that applies random transforms once an epoch is selected with `in_epoch`.
 
-    How a picture is changed depends on (seed, epoch, its number) alone: not on who reads it, with which others.
+    The transform of an image depends only on (seed, epoch, image index), not on the rank or the batch that reads it.
 
     Attributes:
-        examples: the pictures.
-        ranges: of the changes.
-        shape: (channels, height, width) of a picture.
-        seed: of all chance.
-        ahead: whether another thread changes them before they are asked for, where it is known which come next.
-        epoch: in which they are read; None for outside of training.
+        examples: Original images.
+        ranges: Ranges of the random transforms.
+        shape: (channels, height, width) of an image.
+        seed: Seed of the random transforms.
+        ahead: Whether `take_each` prefetches batches in a background thread.
+        epoch: Current epoch. None outside of training, where images are returned unchanged.
     """
 
     examples: Examples
@@ -140,49 +143,49 @@ class Augmented:
 
     @property
     def in_turn(self) -> bool:
-        """Whether they come one after another, as of a stream."""
+        """Whether the images come from a stream and should be read in order."""
         return isinstance(self.examples, Asked) and self.examples.in_turn
 
     def in_epoch(self, epoch: int) -> "Augmented":
-        """The same pictures as they are in `epoch`."""
+        """Return a view that applies the random transforms of `epoch`."""
         examples = self.examples.in_epoch(epoch) if isinstance(self.examples, Asked) else self.examples
         return replace(self, examples=examples, epoch=epoch)
 
     def take(self, index: Tensor, dtype: torch.dtype = torch.float32) -> Batch:
-        """The pictures at `index` [batch], as `Examples.take` gives them; in an epoch, changed."""
+        """Return the scaled images at `index` [batch], augmented if an epoch is selected."""
         if self.epoch is None:
             return self.examples.take(index, dtype)
         exact = torch.float64 if dtype == torch.float64 else torch.float32
         batch = self.examples.take(index, exact)
-        seeds = seeds_of(self._start, index.numpy())
+        seeds = seeds_of(self._epoch_seed, index.numpy())
         sources = Moves.drawn(self.ranges, seeds).sources(*self.shape[1:])
         x = torch.empty(batch.x.shape, dtype=dtype)
         out = Memory(x.view(-1, *self.shape)).array
-        warp(batch.x.view(-1, *self.shape).numpy(), sources, self._bends(seeds), out)
+        warp(batch.x.view(-1, *self.shape).numpy(), sources, self._elastic_fields(seeds), out)
         return Batch(x, batch.y if batch.y is None or not batch.y.is_floating_point() else batch.y.to(dtype))
 
     def take_each(self, indices: Sequence[Tensor], dtype: torch.dtype = torch.float32) -> Iterator[Batch]:
-        """What `take` gives for each of `indices`, perhaps made ahead."""
+        """Yield one batch for each index tensor in `indices`, prefetching in a background thread if enabled."""
         make = partial(self.take, dtype=dtype)
         return made_ahead(make, indices) if self.ahead else map(make, indices)
 
     def chunks(self, size: int = CHUNK_ROWS, dtype: torch.dtype = torch.float32) -> Iterator[Batch]:
-        """All of them in order, at most `size` at a time."""
+        """Yield all images in order, in batches of at most `size`."""
         if self.epoch is None:
             return self.examples.chunks(size, dtype)
         return (self.take(index, dtype) for index in torch.split(torch.arange(len(self)), size))
 
     @cached_property
-    def _start(self) -> int:
-        """The seed of the epoch."""
+    def _epoch_seed(self) -> int:
+        """Base seed of the current epoch."""
         return derive_seed(self.seed, _STREAM, self.epoch or 0)
 
-    def _bends(self, seeds: Array) -> Array:
-        """The elastic deformation of each picture, as `warp` takes it."""
-        bends = np.empty((len(seeds) if self.ranges.elastic else 0, 2, *self.shape[1:]), np.float32)
-        if len(bends):
-            smooth_noise(noise_seeds(seeds), *self._smoothing, bends)
-        return bends
+    def _elastic_fields(self, seeds: Array) -> Array:
+        """Return the elastic displacement fields [n, 2, height, width] for `warp`, with n = 0 if they are disabled."""
+        displacements = np.empty((len(seeds) if self.ranges.elastic else 0, 2, *self.shape[1:]), np.float32)
+        if len(displacements):
+            smooth_noise(noise_seeds(seeds), *self._smoothing, displacements)
+        return displacements
 
     @cached_property
     def _smoothing(self) -> tuple[Array, Array]:
@@ -190,36 +193,36 @@ class Augmented:
         return down * np.float32(self.ranges.elastic), np.ascontiguousarray(across.T)
 
 
-Given = TypeVar("Given")
-Made = TypeVar("Made")
+ItemT = TypeVar("Given")
+ResultT = TypeVar("Made")
 
 
-def made_ahead(make: Callable[[Given], Made], givens: Iterable[Given], depth: int = 2) -> Iterator[Made]:
-    """`make` of each of `givens`, in their order, of which one thread makes up to `depth` before they are asked for.
+def made_ahead(make: Callable[[ItemT], ResultT], items: Iterable[ItemT], depth: int = 2) -> Iterator[ResultT]:
+    """Yield `make(item)` for each item in order, computing up to `depth` results in advance in a background thread.
 
-    It pays where `make` takes long and lets go of Python's lock. What `make` raises is raised here, in its turn; the
-    thread ends with the iterator, also with one that is left before its end.
+    This helps if `make` is slow and releases the GIL. An exception in `make` is raised when its result is due. The
+    thread stops when the iterator is exhausted or closed.
     """
-    remaining = iter(givens)
+    remaining = iter(items)
     # A new thread would start with the program's number of torch threads, not with the run's.
     pool = ThreadPoolExecutor(1, "anabranch-ahead", set_threads, (torch.get_num_threads(),))
     try:
-        waiting: deque[Future[Made]] = deque(pool.submit(make, given) for given in islice(remaining, depth))
-        while waiting:
-            made = waiting.popleft().result()
-            waiting.extend(pool.submit(make, given) for given in islice(remaining, 1))
-            yield made
+        pending: deque[Future[ResultT]] = deque(pool.submit(make, item) for item in islice(remaining, depth))
+        while pending:
+            result = pending.popleft().result()
+            pending.extend(pool.submit(make, item) for item in islice(remaining, 1))
+            yield result
     finally:
         pool.shutdown(cancel_futures=True)
 
 
 def picture_shape(dataset: Dataset, ranges: Augmentation) -> tuple[int, int, int]:
-    """(channels, height, width) of the pictures of `dataset`, which `ranges` are to change."""
+    """Return the (channels, height, width) of the images in `dataset`, checking that they can be augmented."""
     shape = shape_of_pictures(dataset)
     if shape is None or len(shape) != 3:
         raise UsageError(
-            f"{flag('augment')} changes pictures, but {dataset.name} has {_found(dataset)}: leave it out, or give "
-            "pictures as arrays [n, height, width] or [n, channels, height, width]."
+            f"{flag('augment')} requires images, but {dataset.name} has {_describe_examples(dataset)}. Remove the "
+            "option, or pass images as arrays [n, height, width] or [n, channels, height, width]."
         )
     check_channels_first(shape, dataset.name)
     check_in_sight(ranges, shape[1], shape[2])
@@ -227,13 +230,13 @@ def picture_shape(dataset: Dataset, ranges: Augmentation) -> tuple[int, int, int
 
 
 def check_in_sight(ranges: Augmentation, height: int, width: int) -> None:
-    """Refuse to move pictures of this size away."""
+    """Raise `UsageError` if the translation could move an image of this size completely out of the frame."""
     if ranges.reach >= min(height, width):
         raise UsageError(
-            f"{flag('augment')} would move pictures of {height} x {width} pixels by up to {ranges.reach:g}, out of "
-            "sight: use a smaller shift or crop."
+            f"{flag('augment')} would shift images of {height} x {width} pixels by up to {ranges.reach:g} pixels, "
+            "completely out of the frame. Use a smaller shift or crop."
         )
 
 
-def _found(dataset: Dataset) -> str:
-    return f"examples {list(dataset.shape)}" if dataset.shape else f"rows of {dataset.train.width} features"
+def _describe_examples(dataset: Dataset) -> str:
+    return f"examples of shape {list(dataset.shape)}" if dataset.shape else f"rows of {dataset.train.width} features"

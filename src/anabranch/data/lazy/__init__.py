@@ -1,1 +1,1 @@
-"""Examples that are read when they are needed, and again in every epoch: items, streams, arrays side by side."""
+"""Data that are read batch by batch in every epoch: PyTorch datasets, memory-mapped arrays and multi-input arrays."""

@@ -1,4 +1,4 @@
-"""Examples that are asked for when they are needed, and again in every epoch."""
+"""Lazy examples, which are read from their source for every batch instead of being copied into memory."""
 
 from dataclasses import dataclass, field, replace
 from typing import Any, Protocol
@@ -15,32 +15,32 @@ from anabranch.types import Batch
 
 
 class Source(Protocol):
-    """What examples are read from, a batch at a time: `Items` or `Columns`."""
+    """Protocol for the source of lazy examples, which is read one batch at a time: `ItemSource` or `ArraySource`."""
 
     def __len__(self) -> int: ...
 
     def read(self, rows: Array, epoch: int) -> Sample:
-        """The examples of these numbers, as they are in `epoch`."""
+        """Return the examples at the indices `rows` for the given `epoch`, as one batch."""
         ...
 
 
 class Unread(np.ndarray[Any, Any]):
-    """Stands where an array of features [n, ...] would: of its shape and type, without its values."""
+    """A placeholder array with the shape [n, ...] and dtype of lazily read features, but without their values."""
 
     source: Source
     several: bool
-    loose: bool = False  # targets have shapes of their own in every batch
+    loose: bool = False  # Whether the shape of the targets varies from batch to batch.
 
     @classmethod
     def of(cls, source: Source, shape: tuple[int, ...], dtype: Any, *, several: bool) -> "Unread":
-        """In place of the examples of `source`, each of this shape, perhaps of `several` inputs together."""
-        found = np.broadcast_to(np.zeros((), dtype), (len(source), *shape)).view(cls)
-        found.source, found.several = source, several
-        return found
+        """Create a placeholder for `source`, whose examples have this `shape` and may hold multiple inputs."""
+        placeholder = np.broadcast_to(np.zeros((), dtype), (len(source), *shape)).view(cls)
+        placeholder.source, placeholder.several = source, several
+        return placeholder
 
-    def examples(self, none: Tensor, labels: Tensor | None) -> "Asked":
-        """The examples that it stands for; `none` [0, features] has their type."""
-        features = none.new_empty(()).expand(len(self), none.shape[1])
+    def examples(self, empty: Tensor, labels: Tensor | None) -> "Asked":
+        """Return the lazy examples behind this placeholder. `empty` [0, features] gives their width and dtype."""
+        features = empty.new_empty(()).expand(len(self), empty.shape[1])
         return Asked(
             features, labels, mapped=True, source=self.source, own_targets=labels is not None, loose=self.loose
         )
@@ -48,13 +48,13 @@ class Unread(np.ndarray[Any, Any]):
 
 @dataclass(frozen=True, eq=False)
 class Asked(Examples):
-    """Examples whose `features` have a shape and a type, but take no memory: their values are those of `source`.
+    """Examples that are read from `source` for every batch. `features` has their shape and dtype, but no storage.
 
     Attributes:
-        source: of the values.
-        epoch: in which they are asked for.
-        own_targets: whether targets are asked for, too; else they are `labels`.
-        loose: whether targets are left in the shape and type in which they come.
+        source: Source from which the values are read.
+        epoch: Epoch that is passed to the source, where it seeds random transforms.
+        own_targets: Whether targets are also read from the source, rather than from `labels`.
+        loose: Whether targets keep the shape and dtype in which the source returns them.
     """
 
     source: Source = field(kw_only=True)
@@ -64,36 +64,36 @@ class Asked(Examples):
 
     @property
     def in_turn(self) -> bool:
-        """Whether they come in an order of their own, and are best read in it."""
+        """Whether the examples come from a stream and should be read in order."""
         return isinstance(self.source, Stream)
 
     @property
     def divisible(self) -> bool:
-        """Whether some can be held out: an epoch has each of them once."""
+        """Whether examples can be held out, which requires that each epoch contains every example once."""
         return not self.in_turn and (not isinstance(self.source, Items) or self.source.order is None)
 
     def in_epoch(self, epoch: int) -> "Asked":
-        """The same examples as they are in `epoch`."""
+        """Return a view that reads the examples for `epoch`."""
         return replace(self, epoch=epoch)
 
     def take(self, index: Tensor, dtype: torch.dtype = torch.float32) -> Batch:
-        """As of `Examples`."""
+        """Read the examples at `index` ([batch], int64) from the source, converted to `dtype` and scaled."""
         rows = self._rows(index)
         sample = self.source.read(rows.numpy(), self.epoch)
         y = self._read_targets(sample, index, dtype)
         if sample.several:
-            return _of_several(sample, y, rows, dtype, widen=self.ids == "int64")
+            return _multi_input_batch(sample, y, rows, dtype, widen=self.ids == "int64")
         stored, _ = feature_tensor(sample.places[0].reshape(len(rows), -1), "the data")
         stored = stored.to(torch.promote_types(stored.dtype, self.features.dtype))
         check_finite(stored, rows, "the data")
         if self.ids:
             return Batch(self._shaped(cast_ids(stored, self.ids, dtype)), y)
-        precise = torch.promote_types(dtype, torch.float32)  # the bits of data that lie in memory
+        precise = torch.promote_types(dtype, torch.float32)  # Gives the same rounding as for in-memory data.
         scaled = in_memory(stored, None, self.scale, self.shift, precise)
         return Batch(self._shaped(scaled.take(torch.arange(len(rows)), dtype).x), y)
 
     def subset(self, index: Tensor) -> Examples:
-        """The examples at `index` [k] int64, which are asked for as these are."""
+        """Return the examples at `index` ([k], int64), still read lazily."""
         labels, origin = self.labels, self.origin and self.origin.select(index)
         return replace(self, rows=self._rows(index), labels=None if labels is None else labels[index], origin=origin)
 
@@ -109,9 +109,9 @@ class Asked(Examples):
         return self._targets(read.reshape(len(index), *self.labels.shape[1:]), dtype)
 
 
-def _of_several(sample: Sample, y: Tensor | None, rows: Tensor, dtype: torch.dtype, *, widen: bool) -> Batch:
+def _multi_input_batch(sample: Sample, y: Tensor | None, rows: Tensor, dtype: torch.dtype, *, widen: bool) -> Batch:
     """Build a batch with each input in its own shape: floats in `dtype`, integers unchanged or widened to int64."""
-    found = []
+    tensors = []
     for array in sample.inputs:
         tensor = tensor_of(array, "the data")
         check_finite(tensor.reshape(len(rows), -1), rows, "the data")
@@ -119,53 +119,51 @@ def _of_several(sample: Sample, y: Tensor | None, rows: Tensor, dtype: torch.dty
             tensor = tensor.to(dtype)
         elif widen and tensor.dtype != torch.bool:
             tensor = tensor.long()
-        found.append(tensor)
+        tensors.append(tensor)
     count = len(sample.places)
-    return Batch(found[0], y, (tuple(found[:count]), dict(zip(sample.names, found[count:], strict=True))))
+    return Batch(tensors[0], y, (tuple(tensors[:count]), dict(zip(sample.names, tensors[count:], strict=True))))
 
 
 def asked_once(items: Items) -> tuple[Unread, Array | None]:
-    """What stands for the features of `items`, and their labels: each is asked for once, for its label and its shape.
-
-    Raises:
-        DataError: as `Items.blocks`; or a value is not finite.
-    """
-    some, kinds, targets = None, set[Any](), list[Array]()
+    """Read the items once to validate them, and return a placeholder for their features together with their labels."""
+    first_batch, dtypes, targets = None, set[Any](), list[Array]()
     for rows, sample in items.blocks():
-        some = some or sample
+        first_batch = first_batch or sample
         for array in sample.inputs:
             check_finite(tensor_of(array, "the data").reshape(len(rows), -1), torch.from_numpy(rows), "the data")
-        kinds.add(sample.inputs[0].dtype)
+        dtypes.add(sample.inputs[0].dtype)
         if sample.target is not None:
             targets.append(sample.target)
-    assert some is not None  # for the type checker: there is an item
-    features = standing_for(items, some, np.result_type(*kinds))
-    if items.collate is not None:  # an item alone does not tell the shapes of a batch
-        features = Unread.of(items, (len(some.inputs),), np.float32, several=True)
+    assert first_batch is not None  # for the type checker: there is an item
+    features = standing_for(items, first_batch, np.result_type(*dtypes))
+    if items.collate is not None:  # A single item does not determine the shapes of a collated batch.
+        features = Unread.of(items, (len(first_batch.inputs),), np.float32, several=True)
         features.loose = any(array.ndim > 1 for array in targets)
         targets = [np.zeros(len(items), np.float32)] if features.loose else targets
     if not targets:
         return features, None
     labels = np.concatenate(targets)
-    # Of a stream only the first are known; those repeated say which classes there are.
+    # Only the first labels of a stream are read. They determine the classes and are repeated to the full length.
     return features, np.resize(labels, (len(items), *labels.shape[1:])) if len(labels) < len(items) else labels
 
 
-def standing_for(source: Source, some: Sample, dtype: Any) -> Unread:
-    """In place of the features of `source`, of which `some` are known."""
-    shape = some.places[0].shape[1:] if not some.several else (sum(int(np.prod(x.shape[1:])) for x in some.inputs),)
-    return Unread.of(source, shape, np.float32 if some.several else dtype, several=some.several)
+def standing_for(source: Source, sample: Sample, dtype: Any) -> Unread:
+    """Return a placeholder for the features of `source`, with the shape inferred from the batch `sample`."""
+    shape = (
+        sample.places[0].shape[1:] if not sample.several else (sum(int(np.prod(x.shape[1:])) for x in sample.inputs),)
+    )
+    return Unread.of(source, shape, np.float32 if sample.several else dtype, several=sample.several)
 
 
 @dataclass(frozen=True, eq=False)
 class Columns:
-    """Arrays of one length: the rows of each are one input of the examples, and the same in every epoch."""
+    """A source that reads batches from arrays of equal length, one array per model input."""
 
-    whole: Sample
+    arrays: Sample
 
     def __len__(self) -> int:
-        return len(self.whole.inputs[0])
+        return len(self.arrays.inputs[0])
 
-    def read(self, rows: Array, epoch: int) -> Sample:  # noqa: ARG002 - as that of `Items`
-        """These rows of all arrays."""
-        return self.whole.mapped(lambda array: array[rows])
+    def read(self, rows: Array, epoch: int) -> Sample:  # noqa: ARG002 - required by the protocol
+        """Return the given `rows` of all arrays, which are the same in every epoch."""
+        return self.arrays.mapped(lambda array: array[rows])

@@ -1,4 +1,4 @@
-"""One example, or a batch of them, as people write it for PyTorch: what a module is given, and the target."""
+"""The `Sample` class, which splits a PyTorch dataset item or batch into model inputs and a target."""
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -12,18 +12,18 @@ from anabranch.data.tensors import Array
 from anabranch.errors import DataError
 
 TARGETS = ("labels", "label", "targets", "target", "y")
-"""What the target is called in a dict that holds all of an example."""
+"""Keys that identify the target in a dataset item that is a dict."""
 
 
 @dataclass(frozen=True, eq=False)
 class Sample:
-    """Inputs by their places and by their names, and the target, if there is one.
+    """The positional inputs, keyword inputs and target of one example or of a batch, as NumPy arrays.
 
     Attributes:
-        places: of a module with one input it alone.
-        names: further inputs, for the parameters of these names.
-        target: None where there is none.
-        several: whether these are the inputs of a module with several.
+        places: Positional inputs of the module.
+        names: Keyword inputs of the module.
+        target: Target, or None for unlabeled data.
+        several: Whether the inputs go to the module separately and unscaled, as for a module with multiple inputs.
     """
 
     places: tuple[Array, ...]
@@ -33,12 +33,12 @@ class Sample:
 
     @property
     def inputs(self) -> tuple[Array, ...]:
-        """All of them, in their order."""
+        """All inputs: first the positional ones, then the keyword ones."""
         return *self.places, *self.names.values()
 
     @property
     def form(self) -> tuple[object, ...]:
-        """What tells it from samples that cannot be in one batch with it, but for shapes."""
+        """Structure that all samples in a batch must share: input count, keyword names and presence of a target."""
         return len(self.places), *self.names, self.target is None
 
     def __str__(self) -> str:
@@ -46,46 +46,50 @@ class Sample:
         return f"{' + '.join(names)} {'without' if self.target is None else 'with'} a label"
 
     def row(self, number: int) -> "Sample":
-        """Of a batch, one example."""
+        """Return the example at index `number` of this batch."""
         return self.mapped(lambda array: array[number])
 
     def mapped(self, function: Callable[[Array], Array]) -> "Sample":
-        """`function` of all arrays."""
+        """Return a sample with `function` applied to every input and to the target."""
         target = None if self.target is None else function(self.target)
         names = {name: function(array) for name, array in self.names.items()}
         return Sample(tuple(map(function, self.places)), names, target, self.several)
 
 
-def together(samples: Sequence[Sample], joined: Callable[[list[Array]], Array]) -> Sample:
-    """One of several that are alike, each of whose arrays is `joined` of theirs."""
+def together(samples: Sequence[Sample], join: Callable[[list[Array]], Array]) -> Sample:
+    """Merge samples of the same structure into one, joining their corresponding arrays with `join`."""
     first = samples[0]
-    places = tuple(joined([sample.places[at] for sample in samples]) for at in range(len(first.places)))
-    names = {name: joined([sample.names[name] for sample in samples]) for name in first.names}
+    places = tuple(join([sample.places[index] for sample in samples]) for index in range(len(first.places)))
+    names = {name: join([sample.names[name] for sample in samples]) for name in first.names}
     targets = [sample.target for sample in samples if sample.target is not None]
-    return Sample(places, names, joined(targets) if targets else None, first.several)
+    return Sample(places, names, join(targets) if targets else None, first.several)
 
 
-def check_alike(sample: Sample, first: Sample, row: int, first_row: int, what: str, *, shapes: bool = True) -> None:
-    """Refuse an item that cannot be in one batch with the first: for its fields or, if these matter, its `shapes`."""
+def check_alike(
+    sample: Sample, first: Sample, row: int, first_row: int, data_name: str, *, shapes: bool = True
+) -> None:
+    """Raise `DataError` if `sample` cannot be batched with `first`, because their fields or `shapes` differ."""
     if sample.form != first.form:
         raise DataError(
-            f"item {row} of {what} is {sample}, but item {first_row} is {first}: give all items the same fields."
+            f"Item {row} of {data_name} has the fields {sample}, but item {first_row} has {first}. "
+            "All items must have the same fields."
         )
-    pairs = [("", its, other) for its, other in zip(sample.inputs, first.inputs, strict=True)]
+    pairs = [("", array, other) for array, other in zip(sample.inputs, first.inputs, strict=True)]
     if sample.target is not None and first.target is not None:
         pairs.append(("the labels of ", sample.target, first.target))
-    for part, its, other in pairs:
-        if shapes and its.shape != other.shape:
+    for part, array, other in pairs:
+        if shapes and array.shape != other.shape:
             raise DataError(
-                f"item {row} of {part}{what} has shape {list(its.shape)} but item {first_row} has {list(other.shape)}: "
-                "all items need the same shape."
+                f"Item {row} of {part}{data_name} has shape {list(array.shape)}, but item {first_row} has shape "
+                f"{list(other.shape)}. All items must have the same shape."
             )
 
 
-def sample_of(item: Any, what: str) -> Sample:
-    """What `item` holds: x, (x, y), (a, b, …, y), ((a, b), y), ({"a": …}, y), or a dict with one of `TARGETS`.
+def sample_of(item: Any, data_name: str) -> Sample:
+    """Split a dataset item into model inputs and a target.
 
-    A list or tuple of plain numbers is one input, a row.
+    Supported forms are x, (x, y), (a, b, …, y), ((a, b), y), ({"a": …}, y), and a dict with a key from `TARGETS`. An
+    input that is a list or tuple of plain numbers counts as one row of features.
     """
     target = None
     if isinstance(item, dict):
@@ -98,18 +102,18 @@ def sample_of(item: Any, what: str) -> Sample:
             return Sample(tuple(map(array_of, item)), {}, array_of(target), several=True)
     elif isinstance(item, tuple | list) and len(item) == 1:
         item = item[0]
-    found = None if target is None else array_of(target)
+    target_array = None if target is None else array_of(target)
     if isinstance(item, dict):
         if not item:
-            raise DataError(f"{what} has no input: give it one beside its target.")
-        return Sample((), {str(name): array_of(value) for name, value in item.items()}, found, several=True)
+            raise DataError(f"Found no model input in {data_name}. Add at least one input besides the target.")
+        return Sample((), {str(name): array_of(value) for name, value in item.items()}, target_array, several=True)
     if isinstance(item, tuple | list) and any(isinstance(part, Tensor | np.ndarray) for part in item):
-        return Sample(tuple(map(array_of, item)), {}, found, several=True)
-    return Sample((array_of(item),), {}, found)
+        return Sample(tuple(map(array_of, item)), {}, target_array, several=True)
+    return Sample((array_of(item),), {}, target_array)
 
 
 def array_of(value: Any) -> Array:
-    """A tensor, or what `numpy.asarray` takes, as an array."""
+    """Convert a tensor, a list of tensors, or anything that `numpy.asarray` accepts to a NumPy array."""
     if isinstance(value, Tensor):
         value = value.detach().cpu()
         # NumPy has no bfloat16.

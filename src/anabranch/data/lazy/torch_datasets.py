@@ -13,33 +13,33 @@ from anabranch.seeding import derive_seed, private_generators, seed_global_gener
 from anabranch.utils.status import with_progress
 
 _ITEMS_STREAM = int.from_bytes(b"items")
-_BLOCK = 64  # items that are read together where all are
+_BLOCK = 64  # Items per batch when the full dataset is scanned.
 
 
 @dataclass(frozen=True, eq=False)
 class Items:
-    """What `dataset[i]` gives, a batch at a time.
+    """A source that reads batches from a map-style PyTorch dataset.
 
-    Chance is seeded around each item by (seed, epoch, index), for torch, NumPy and Python's `random`: who asks, and in
-    which order, changes nothing.
+    The global RNGs of torch, NumPy and Python are seeded for each item from (seed, epoch, index), so random transforms
+    do not depend on which rank reads an item, or in which order.
 
     Attributes:
-        dataset: with `__getitem__` and `__len__`.
-        seed: of its chance.
-        what: names it in messages.
-        collate: makes a batch of a list of items, which a module then gets as it is; None: they have one shape, and are
-            stacked.
-        order: the numbers of the items that an epoch has, where these are not all, or not each once.
-        kept: the items that were asked for, by their numbers, where each is to be asked for once, as in epoch 0.
-        as_is: whether a module gets them in their own shape and type, even where they have one input.
+        dataset: Object with `__getitem__` and `__len__`.
+        seed: Base seed for random transforms.
+        data_name: Name of the dataset in messages.
+        collate: Function that turns a list of items into a batch, which the module receives unchanged. With None, the
+            items must have equal shapes and are stacked.
+        order: Function that returns the item indices of an epoch, for a sampler that skips or repeats items.
+        cache: Items by index, if each item is to be read only once, with the seed of epoch 0.
+        as_is: Whether the module receives the inputs in their original shape and dtype, even if there is only one.
     """
 
     dataset: Any
     seed: int
-    what: str
+    data_name: str
     collate: Callable[[list[Any]], Any] | None = None
     order: Callable[[int], Array] | None = None
-    kept: dict[int, Any] | None = None
+    cache: dict[int, Any] | None = None
     as_is: bool = False
 
     def __len__(self) -> int:
@@ -47,57 +47,58 @@ class Items:
 
     @property
     def looked_at(self) -> int:
-        """How many are read for their labels and shapes before training: all."""
+        """Number of items that are read before training to determine labels and shapes: all of them."""
         return len(self)
 
     def read(self, rows: Array, epoch: int) -> Sample:
-        """The items of these numbers, as they are in `epoch`, together."""
+        """Return the items at the indices `rows` for the given `epoch`, as one batch."""
         chosen = rows if self.order is None else self.order(epoch)[rows]
         seeds = seeds_of(derive_seed(self.seed, _ITEMS_STREAM, epoch), rows)
-        if self.kept is not None:
+        if self.cache is not None:
             seeds = seeds_of(derive_seed(self.seed, _ITEMS_STREAM, 0), chosen)
         with private_generators(int(seeds[0])):
             items = [self._item(row, seed) for row, seed in zip(chosen.tolist(), seeds.tolist(), strict=True)]
             return self.batch(items, rows)
 
     def batch(self, items: list[Any], rows: Array) -> Sample:
-        """These items together; `rows` are their numbers."""
+        """Collate `items` into one batch. `rows` holds their indices, for error messages."""
         if self.collate is not None:
-            return replace(sample_of(self.collate(items), f"a batch of {self.what}"), several=True)
-        samples = [sample_of(item, f"item {row} of {self.what}") for row, item in zip(rows, items, strict=True)]
+            return replace(sample_of(self.collate(items), f"a batch of {self.data_name}"), several=True)
+        samples = [sample_of(item, f"item {row} of {self.data_name}") for row, item in zip(rows, items, strict=True)]
         for row, sample in zip(rows, samples, strict=True):
-            check_alike(sample, samples[0], row, int(rows[0]), self.what)
-        found = together(samples, np.stack)
-        return replace(found, several=found.several or self.as_is)
+            check_alike(sample, samples[0], row, int(rows[0]), self.data_name)
+        batch = together(samples, np.stack)
+        return replace(batch, several=batch.several or self.as_is)
 
     def blocks(self) -> Iterator[tuple[Array, Sample]]:
-        """Those that are `looked_at` in order, as they are in epoch 0, some at a time with their numbers."""
+        """Yield (indices, batch) for the first `scan_length` items of epoch 0, checking that the items match."""
         if not len(self):
-            raise DataError(f"{self.what} is empty: it needs at least one example.")
-        size = _BLOCK if self.collate is None else 1  # a batch of one has nothing to be aligned with
+            raise DataError(f"No examples in {self.data_name}. Provide at least one.")
+        size = _BLOCK if self.collate is None else 1  # With one item per batch, the collate function adds no padding.
         first = None
         count = self.looked_at
-        for start in with_progress(range(0, count, size), -(-count // size), f"reading {self.what}"):
+        for start in with_progress(range(0, count, size), -(-count // size), f"reading {self.data_name}"):
             rows = np.arange(start, min(start + size, count))
             sample = self.read(rows, 0)
             first = first or sample.row(0)
-            check_alike(sample.row(0), first, start, 0, self.what, shapes=self.collate is None)
+            check_alike(sample.row(0), first, start, 0, self.data_name, shapes=self.collate is None)
             yield rows, sample
 
     def _item(self, row: int, seed: int) -> Any:
-        if self.kept is not None and row in self.kept:
-            return self.kept[row]
+        if self.cache is not None and row in self.cache:
+            return self.cache[row]
         seed_global_generators(seed)
         item = self.dataset[row]
-        if self.kept is not None:
-            self.kept[row] = item
+        if self.cache is not None:
+            self.cache[row] = item
         return item
 
 
 def seeds_of(start: int | Array, rows: Array) -> Array:
-    """A seed for each of `rows`: SplitMix64 (Steele, Lea & Flood 2014), for thousands are wanted in every epoch.
+    """Derive one seed per entry of `rows` from the base seed `start`.
 
-    `start` may be an array [n] uint64 of seeds, each of which has its own for `rows` [k, 1].
+    This uses vectorized SplitMix64 (Steele, Lea & Flood 2014), because every epoch needs thousands of seeds. `start`
+    may also be a uint64 array [n], which broadcasts against `rows` [k, 1].
     """
     z = np.asarray(start, np.uint64) + rows.astype(np.uint64) * np.uint64(0x9E3779B97F4A7C15)  # modulo 2^64
     z = (z ^ (z >> np.uint64(30))) * np.uint64(0xBF58476D1CE4E5B9)
@@ -105,20 +106,19 @@ def seeds_of(start: int | Array, rows: Array) -> Array:
     return np.asarray(z ^ (z >> np.uint64(31)))
 
 
-HEAD = 1024  # items that are looked at before training
+HEAD = 1024  # Number of items of a stream that are read before training.
 _STREAM = int.from_bytes(b"stream")
 
 
 @dataclass(frozen=True, eq=False)
 class Stream(Items):
-    """Items that come one after another.
+    """A source that reads batches from a PyTorch `IterableDataset`.
 
-    An epoch goes on where the one before it ended, and a stream that ends begins anew. Item number n of an epoch is the
-    same whoever reads it: workers take some, and pass over those of the others. Chance is seeded before each item, as
-    with `Items`.
+    Each epoch continues where the previous one ended, and an exhausted dataset is restarted. Every worker iterates over
+    the same sequence and skips the items of the other workers. The global RNGs are seeded before each item.
 
     Attributes:
-        length: of an epoch, all workers together.
+        length: Number of items per epoch, summed over all workers.
     """
 
     length: int = 0
@@ -129,53 +129,56 @@ class Stream(Items):
 
     @property
     def looked_at(self) -> int:
-        """Its first items."""
+        """Number of leading items that are read before training to determine labels and shapes."""
         return min(HEAD, self.length)
 
     def read(self, rows: Array, epoch: int) -> Sample:
-        """As of `Items`. Rows that come before those that were read last have the stream begin anew."""
-        places = epoch * self.length + rows
-        order = np.argsort(places)
-        reader = self._reader_before(int(places[order[0]]))
-        with private_generators(derive_seed(self.seed, _STREAM, int(places[0]))):
-            found = {place: reader.at(place) for place in places[order].tolist()}
-            return self.batch([found[place] for place in places.tolist()], rows)
+        """Return the items at the indices `rows` of `epoch` as one batch. Reading backward starts a new iterator."""
+        positions = epoch * self.length + rows
+        order = np.argsort(positions)
+        reader = self._reader_before(int(positions[order[0]]))
+        with private_generators(derive_seed(self.seed, _STREAM, int(positions[0]))):
+            items = {position: reader.at(position) for position in positions[order].tolist()}
+            return self.batch([items[position] for position in positions.tolist()], rows)
 
-    def _reader_before(self, place: int) -> "_Reader":
-        """The one that has come furthest of those that are not beyond `place`: each worker finds one near its own."""
-        near = [reader for reader in self._readers if reader.place <= place]
+    def _reader_before(self, position: int) -> "_Reader":
+        """Return the reader that is closest to `position` without being past it, creating one if necessary."""
+        near = [reader for reader in self._readers if reader.place <= position]
         if near:
             return max(near, key=lambda reader: reader.place)
-        self._readers.append(reader := _Reader(self.dataset, derive_seed(self.seed, _STREAM), self.what))
+        self._readers.append(reader := _Reader(self.dataset, derive_seed(self.seed, _STREAM), self.data_name))
         return reader
 
 
 class _Reader:
-    """One way through the stream.
+    """A forward-only cursor over an iterable dataset, which restarts the dataset when it is exhausted.
 
     Attributes:
-        place: the number of the item that comes next.
+        place: Position of the next item.
     """
 
-    def __init__(self, dataset: Any, seed: int, what: str) -> None:
+    def __init__(self, dataset: Any, seed: int, data_name: str) -> None:
         self.place = 0
-        self._items = self._endless(dataset, seed, what)
+        self._items = self._cycle(dataset, seed, data_name)
 
-    def at(self, place: int) -> Any:
-        """The item of this number, which is no earlier one."""
+    def at(self, position: int) -> Any:
+        """Advance to `position`, which must not have been passed yet, and return the item there."""
         while True:
             item = next(self._items)
             self.place += 1
-            if self.place > place:
+            if self.place > position:
                 return item
 
-    def _endless(self, dataset: Any, seed: int, what: str) -> Iterator[Any]:
+    def _cycle(self, dataset: Any, seed: int, data_name: str) -> Iterator[Any]:
         while True:
             before = self.place
             seed_global_generators(self._seed(seed))
             items = iter(dataset)
             if items is dataset:
-                raise UsageError(f"{what} is its own iterator: have __iter__ give a new one each time, as yield does.")
+                raise UsageError(
+                    f"Cannot restart {data_name}, because its __iter__ returns self. Return a new iterator on "
+                    "each call, for example by using yield."
+                )
             while True:
                 seed_global_generators(self._seed(seed))
                 try:
@@ -184,7 +187,7 @@ class _Reader:
                     break
                 yield item
             if self.place == before:
-                raise DataError(f"{what} is empty: it needs at least one example.")
+                raise DataError(f"No examples in {data_name}. Provide at least one.")
 
     def _seed(self, seed: int) -> int:
         return int(seeds_of(seed, np.array([self.place]))[0])

@@ -31,20 +31,24 @@ _ROLES = {
 def read_legacy_arrays(path: Path, *, regression: bool = False) -> Parts:
     """Read a file with one of `SUFFIXES` as release 0.1.0 did. See `from_arrays` for `regression`."""
     try:
-        arrays, mapped = _arrays(path)
-        x, y, x_test, y_test = (_of_role(arrays, names) for names in _ROLES.values())
+        arrays, mapped = _load_arrays(path)
+        x, y, x_test, y_test = (_find_array(arrays, names) for names in _ROLES.values())
     except Exception as error:  # libraries raise all kinds of errors for damaged files
-        raise DataError(f"{path} is no longer what the run has learnt from ({type(error).__name__}).") from error
+        raise DataError(
+            f"Cannot read {path} ({type(error).__name__}). Restore the file that the run was trained on."
+        ) from error
     if x is None:
-        raise DataError(f"{path} is no longer what the run has learnt from: it holds no features 'x'.")
-    of_matlab = path.suffix.lower() == ".mat"
-    if of_matlab and regression:
-        y, y_test = (None if one is None else one.T if one.shape[0] == 1 else one for one in (y, y_test))
+        raise DataError(f"Found no feature array 'x' in {path}. Restore the file that the run was trained on.")
+    is_matlab = path.suffix.lower() == ".mat"
+    if is_matlab and regression:
+        y, y_test = (
+            None if targets is None else targets.T if targets.shape[0] == 1 else targets for targets in (y, y_test)
+        )
     parts = from_arrays(x, y, x_test, y_test, str(path), mapped=mapped, regression=regression)
-    return _counted_from_one(parts) if of_matlab and not regression else parts
+    return _shift_matlab_labels(parts) if is_matlab and not regression else parts
 
 
-def _arrays(path: Path) -> tuple[dict[str, Array], bool]:
+def _load_arrays(path: Path) -> tuple[dict[str, Array], bool]:
     """Return the arrays of a file by name, and whether they are memory-mapped."""
     if path.suffix.lower() == ".npz":
         with np.load(path, allow_pickle=False) as archive:
@@ -60,23 +64,23 @@ def _arrays(path: Path) -> tuple[dict[str, Array], bool]:
     return arrays | ({"y": np.load(labels, allow_pickle=False)} if labels.is_file() else {}), mapped
 
 
-def _of_role(arrays: dict[str, Array], names: tuple[str, ...]) -> Array | None:
+def _find_array(arrays: dict[str, Array], names: tuple[str, ...]) -> Array | None:
     return next((array for name, array in arrays.items() if name.lower() in names), None)
 
 
-def _counted_from_one(parts: Parts) -> Parts:
+def _shift_matlab_labels(parts: Parts) -> Parts:
     """Shift MATLAB labels to start at 0, unless one of them is 0 already."""
     both = [part for part in (parts.train, parts.test) if part is not None]
     labels = [part.labels for part in both if part.labels is not None and len(part.labels)]
     if not labels or min(int(label.min()) for label in labels) < 1:
         return parts
     names = tuple(map(str, range(1, max(int(label.max()) for label in labels) + 1)))
-    train, test = (part and _lowered(part) for part in (parts.train, parts.test))
+    train, test = (part and _decrement_labels(part) for part in (parts.train, parts.test))
     assert train is not None  # for the type checker
     return replace(parts, train=train, test=test, class_names=names)
 
 
-def _lowered(part: Examples) -> Examples:
+def _decrement_labels(part: Examples) -> Examples:
     return replace(part, labels=None if part.labels is None else part.labels - 1)
 
 
@@ -89,14 +93,14 @@ def fit_legacy_scaling(train: Examples) -> Scaling:
 
 
 def apply_legacy_scaling(dataset: Dataset) -> Dataset:
-    """Replace the scaling of `dataset` with that of release 0.1.0."""
-    train, test = _stored(dataset.train), _stored(dataset.test)
+    """Return `dataset` rescaled as release 0.1.0 would have scaled it."""
+    train, test = _without_scaling(dataset.train), _without_scaling(dataset.test)
     scaling = fit_legacy_scaling(train)
-    own = dataset.preparation
-    preparation = own and Preparation(scaling, own.class_names, own.says, own.notes)
+    current = dataset.preparation
+    preparation = current and Preparation(scaling, current.class_names, current.says, current.notes)
     return replace(dataset, train=scaling.apply(train), test=scaling.apply(test), preparation=preparation)
 
 
-def _stored(part: Examples) -> Examples:
-    plain = affine(1.0)
-    return replace(part, scale=plain.scale, shift=plain.shift, shape=None)
+def _without_scaling(part: Examples) -> Examples:
+    identity = affine(1.0)
+    return replace(part, scale=identity.scale, shift=identity.shift, shape=None)

@@ -10,7 +10,8 @@ Rules = Literal[1, 2, 3]
 
 The numbers are not in chronological order: 1 is release 0.1.0, 2 is this release, and 3 lies between them.
 """
-TODAY: Rules = 2
+CURRENT_RULES: Rules = 2
+TODAY = CURRENT_RULES  # deprecated
 
 _INTERMEDIATE = Behavior(
     line_by_line_tables=True,
@@ -36,6 +37,6 @@ _FIRST_RELEASE = replace(
 
 def translate_rules(rules: Rules) -> Behavior:
     """Return the settings that a `rules` version stands for."""
-    if rules == TODAY:
+    if rules == CURRENT_RULES:
         return CURRENT
     return _FIRST_RELEASE if rules == 1 else _INTERMEDIATE

@@ -1,1 +1,1 @@
-"""Data as a Python program gives them: arrays, data sets and loaders of PyTorch, and names."""
+"""Data passed from Python: arrays, tensors, DataFrames, PyTorch datasets and DataLoaders."""

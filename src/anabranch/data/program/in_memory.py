@@ -1,4 +1,4 @@
-"""Conversion of the data that a program passes to a `Dataset`: arrays, tensors, frames, PyTorch data sets or paths."""
+"""Conversion of data passed from Python to a `Dataset`: arrays, tensors, DataFrames, PyTorch datasets or paths."""
 
 from collections.abc import Callable, Sequence, Sized
 from dataclasses import replace
@@ -22,7 +22,7 @@ from anabranch.data.lazy.lazy_dataset import Columns, Unread, asked_once, standi
 from anabranch.data.lazy.lazy_dataset import Source as LazySource
 from anabranch.data.lazy.samples import Sample, array_of, sample_of, together
 from anabranch.data.lazy.torch_datasets import Items, Stream
-from anabranch.data.legacy.rules import TODAY, Rules
+from anabranch.data.legacy.rules import CURRENT_RULES, Rules
 from anabranch.data.parts import from_arrays, from_content
 from anabranch.data.preparation import Preparation
 from anabranch.data.program.frames import aligned, features_of, is_frame, is_table, table_content
@@ -32,89 +32,89 @@ from anabranch.data.sources import build_config, read
 from anabranch.data.tensors import Array
 from anabranch.errors import DataError, UsageError, flag
 
-# Extraction of arrays. Data that are not to be copied into memory are represented by an `Unread` placeholder.
 
-
-def of_torch(dataset: TorchDataset[Any] | Items, what: str, seed: int, *, anew: bool) -> tuple[Array, Array | None]:
-    """The features and labels of a data set of PyTorch, whose items may be several inputs.
+def of_torch(
+    dataset: TorchDataset[Any] | Items, data_name: str, seed: int, *, lazy: bool
+) -> tuple[Array, Array | None]:
+    """Return the features and labels of a PyTorch dataset, with a `LazyArray` placeholder for lazily read features.
 
     Args:
-        dataset: with a length; or its items.
-        what: names it in messages.
-        seed: of the chance of its items.
-        anew: whether items are to be asked for again in every epoch; tensors that are only indexed need not be, and
-            streams, and what is collated or drawn in a way of its own, always are.
+        dataset: Map-style dataset, or a source that wraps a dataset. Items may hold multiple inputs.
+        data_name: Name of the data in messages.
+        seed: Base seed for the random transforms of the dataset.
+        lazy: Whether items are read again in every epoch. A plain `TensorDataset` never is. Streams and data with a
+            custom collate function or sampler always go through their source.
     """
     if isinstance(dataset, Items):
         items = dataset
-    elif (sample := _tensors(dataset)) is not None:
-        return _in_memory(sample, what)
+    elif (sample := _tensor_dataset_arrays(dataset)) is not None:
+        return _in_memory(sample, data_name)
     elif isinstance(dataset, IterableDataset) or not isinstance(dataset, Sized):
         raise UsageError(
-            f"{what} is a {type(dataset).__name__} without a length: use a map-style data set; or, to train on "
-            "a stream, anabranch.fit with steps_per_epoch."
+            f"Cannot use {type(dataset).__name__} as {data_name}, because it has no fixed length. Use a map-style "
+            "dataset, or pass steps_per_epoch to anabranch.fit to train on an IterableDataset."
         )
     else:
-        items = Items(dataset, seed, what)
-    if anew or items.collate is not None or items.order is not None or isinstance(items, Stream):
+        items = Items(dataset, seed, data_name)
+    if lazy or items.collate is not None or items.order is not None or isinstance(items, Stream):
         return asked_once(items)
-    return _in_memory(together([sample for _, sample in items.blocks()], np.concatenate), what)
+    return _in_memory(together([sample for _, sample in items.blocks()], np.concatenate), data_name)
 
 
-def of_pair(x: Any, y: Any, what: str, *, mapped: bool) -> tuple[Array, Array | None]:
-    """The features and labels of a pair: x is an array, or a tuple or dict of arrays for a module with several inputs.
+def of_pair(x: Any, y: Any, data_name: str, *, mapped: bool) -> tuple[Array, Array | None]:
+    """Return the features and labels of a pair (x, y), with a `LazyArray` placeholder for lazily read features.
 
     Args:
-        x: features.
-        y: labels, or None.
-        what: names them in messages.
-        mapped: whether features that are mapped from a file stay there, however small.
+        x: Feature array, or a tuple or dict of arrays for a module with multiple inputs.
+        y: Labels, or None.
+        data_name: Name of the data in messages.
+        mapped: Whether memory-mapped features stay mapped even if they are small.
     """
     labels = None if y is None else array_of(y)
-    if isinstance(x, dict) or (isinstance(x, tuple) and _side_by_side(x, labels)):
-        return _in_memory(sample_of((x, labels), what), what)
+    if isinstance(x, dict) or (isinstance(x, tuple) and _is_multi_input(x, labels)):
+        return _in_memory(sample_of((x, labels), data_name), data_name)
     if _is_mapped(x) and (mapped or x.nbytes > MAP_ABOVE_BYTES) and x.ndim > 1:
         columns = Columns(Sample((x,), {}))
-        return standing_for(columns, columns.whole, x.dtype), labels
+        return standing_for(columns, columns.arrays, x.dtype), labels
     return array_of(x), labels
 
 
-def _in_memory(sample: Sample, what: str) -> tuple[Array, Array | None]:
+def _in_memory(sample: Sample, data_name: str) -> tuple[Array, Array | None]:
     if not sample.several:
         return sample.places[0], sample.target
     lengths = sorted({len(array) for array in sample.inputs})
     if len(lengths) > 1:
-        raise DataError(f"the inputs of {what} have {lengths[0]} to {lengths[-1]} rows: give each as many.")
+        raise DataError(
+            f"The inputs of {data_name} have between {lengths[0]} and {lengths[-1]} rows. "
+            "All inputs must have the same number of rows."
+        )
     columns = Columns(Sample(sample.places, sample.names, several=True))
-    return standing_for(columns, columns.whole, np.float32), sample.target
+    return standing_for(columns, columns.arrays, np.float32), sample.target
 
 
-def _tensors(dataset: TorchDataset[Any]) -> Sample | None:
-    """Of a data set that does nothing but index tensors; None for all others."""
+def _tensor_dataset_arrays(dataset: TorchDataset[Any]) -> Sample | None:
+    """Return the arrays of a plain `TensorDataset` or of a `Subset` of one, or None for any other dataset."""
     if isinstance(dataset, TensorDataset) and type(dataset).__getitem__ is TensorDataset.__getitem__:
         return sample_of(dataset.tensors, "the data")
     if type(dataset) is Subset:
-        sample, rows = _tensors(dataset.dataset), array_of(dataset.indices).astype(np.int64)
+        sample, rows = _tensor_dataset_arrays(dataset.dataset), array_of(dataset.indices).astype(np.int64)
         return sample and sample.mapped(lambda array: array[rows])
     return None
 
 
-def _side_by_side(x: tuple[Any, ...], labels: Array | None) -> bool:
-    """Whether these are several inputs, and not one row for each label."""
+def _is_multi_input(x: tuple[Any, ...], labels: Array | None) -> bool:
+    """Return whether the tuple `x` holds multiple model inputs rather than one row per label."""
     if labels is None or not all(isinstance(part, Tensor | np.ndarray) and part.ndim > 0 for part in x):
         return False
     return len(x) != len(labels) or {len(part) for part in x} == {len(labels)}
 
 
 def _is_mapped(x: Any) -> bool:
-    """Whether `x` is memory of a file: what was computed from such an array has its type, too."""
+    """Return whether `x` is backed by a file. Arrays computed from a memmap have its type, but no file."""
     return isinstance(x, np.memmap) and getattr(x, "_mmap", None) is not None
 
 
-# Restrictions on data that are read batch by batch, and the matching of their training and test splits.
-
-
-def _check_limits(x: Array, config: DataConfig, *, tested: bool) -> Scale:
+def _check_lazy_options(x: Array, config: DataConfig, *, tested: bool) -> Scale:
     """Check that lazily read training features support the options, and return the scale to use for them.
 
     `tested` says whether the user passed test data.
@@ -124,59 +124,58 @@ def _check_limits(x: Array, config: DataConfig, *, tested: bool) -> Scale:
         return scale
     _check_source(x, own_module=own_module, tested=tested)
     if x.loose and not config.regression:
-        raise UsageError("the targets are more than a number for each example: give a loss that takes them.")
+        raise UsageError("The targets have more than one value per example. Pass a loss that accepts them.")
     if not x.several:
         return scale
     if not own_module:
         raise UsageError(
-            "only a module of your own takes several inputs, or what a collate_fn makes: join them along one axis."
+            "Built-in models do not support multiple inputs or a custom collate_fn. Concatenate the inputs along one "
+            "axis, or pass a torch.nn.Module."
         )
     if scale not in ("auto", "none"):
         raise UsageError(
-            f"{flag('scale')} {scale} is for one input, but the data have several: scale each before you give it."
+            f"{flag('scale')} {scale} supports only a single input, but the data have several. Scale each beforehand."
         )
     return "none"
 
 
 def _check_source(x: Unread, *, own_module: bool, tested: bool) -> None:
     if isinstance(x.source, Stream):
-        source, reason = "a stream", "has no part that can be held out"
+        source, reason = "an IterableDataset", "it can only be read in order"
     elif isinstance(x.source, Items) and x.source.order is not None:
-        source, reason = (
-            "a DataLoader with a sampler of its own",
-            "may draw an item twice, so that none can be held out",
-        )
+        source, reason = ("a DataLoader with a custom sampler", "it may draw an item more than once")
     else:
         return
     if not own_module:
-        raise UsageError(f"{source} is for a module of your own: give a torch.nn.Module, or other data.")
+        raise UsageError(f"Built-in models cannot train on {source}. Pass a torch.nn.Module, or other data.")
     if not tested:
-        raise UsageError(f"{source} {reason}: give test.")
+        raise UsageError(f"Cannot split a test set from {source}, because {reason}. Pass test data with test=.")
 
 
 def beside(x: Array, y: Array | None, others: Array | None) -> tuple[Array, Array | None]:
-    """The features `x` and labels `y` of one part, in the manner of the features `others` of the other part.
+    """Convert the features `x` and labels `y` of one split to the multi-input form, if either split uses that form.
 
-    Several inputs, and what a program collates, reach a module in their own shape and type, and unscaled.
+    `others` holds the features of the other split. Multiple inputs and collated batches reach the module unscaled, in
+    their original shape and dtype, so both splits must be treated the same way.
     """
-    if others is None or not (_has_several(x) or _has_several(others)):
+    if others is None or not (_has_multiple_inputs(x) or _has_multiple_inputs(others)):
         return x, y
-    # How wide a batch is that a program collates is its own affair.
-    like = others if _is_collated(x) or (_is_collated(others) and not _has_several(x)) else x
-    found = Unread.of(_as_they_are(x, y), (int(np.prod(like.shape[1:])),), np.float32, several=True)
-    found.loose = any(isinstance(part, Unread) and part.loose for part in (x, others))
-    return found, np.zeros(len(x), np.float32) if found.loose and y is not None else y
+    # The width of a collated batch is up to the collate function, so the width of the other split is used.
+    reference = others if _is_collated(x) or (_is_collated(others) and not _has_multiple_inputs(x)) else x
+    placeholder = Unread.of(_unscaled_source(x, y), (int(np.prod(reference.shape[1:])),), np.float32, several=True)
+    placeholder.loose = any(isinstance(part, Unread) and part.loose for part in (x, others))
+    return placeholder, np.zeros(len(x), np.float32) if placeholder.loose and y is not None else y
 
 
-def _as_they_are(x: Array, y: Array | None) -> LazySource:
+def _unscaled_source(x: Array, y: Array | None) -> LazySource:
     if not isinstance(x, Unread):
         return Columns(Sample((x,), {}, y, several=True))
     if isinstance(x.source, Items):
         return replace(x.source, as_is=True)
-    return Columns(replace(x.source.whole, several=True)) if isinstance(x.source, Columns) else x.source
+    return Columns(replace(x.source.arrays, several=True)) if isinstance(x.source, Columns) else x.source
 
 
-def _has_several(x: Array) -> bool:
+def _has_multiple_inputs(x: Array) -> bool:
     return isinstance(x, Unread) and x.several
 
 
@@ -185,12 +184,11 @@ def _is_collated(x: Array) -> bool:
 
 
 Source = str | Dataset | TorchDataset[Any] | DataLoader[Any] | tuple[Any, Any]
-"""A name or path, as of `load`; a checked data set; a map-style data set of PyTorch, or a loader of one; a pair of
-features and targets."""
+"""Accepted data: a name or path for `load`, a `Dataset`, a PyTorch dataset or loader, or a pair (features, targets)."""
 
 Shape = tuple[int, ...]
 
-_WORDS = 2  # bytes of integers that may be the words of an embedding; narrower ones are pictures
+_MIN_ID_BYTES = 2  # Integers of at least this many bytes may be embedding indices. Narrower ones are treated as pixels.
 
 
 def as_dataset(
@@ -204,8 +202,9 @@ def as_dataset(
     own_module: bool = False,
     labels: str | None = None,
     header: Header | None = None,
-    rules: Rules = TODAY,
-    anew: bool = False,
+    rules: Rules = CURRENT_RULES,
+    reload_each_epoch: bool = False,
+    anew: bool = False,  # deprecated
     length: int | None = None,
     dtype: torch.dtype = torch.float32,
     as_pictures: Callable[[Array], bool] | None = None,
@@ -219,40 +218,52 @@ def as_dataset(
     weights: object = None,
     find_ids: FindIds | None = None,
 ) -> tuple[Dataset, Shape | None]:
-    """A data set, and the shape of one example where that is no row: ours are rows [features].
+    """Convert arrays, tensors, a DataFrame, a PyTorch dataset or loader, or a name or path to a `Dataset`.
 
     Args:
-        data: to train on.
-        test: to be tested on, of the same kind; unless given a part of `data` is held out, if they have none.
-        regression: whether targets may be any numbers: of integers, one for each example and none below zero, they are
-            classes for all that; else they keep their values and their shape. Without it they must be classes.
-        seed: of the split.
-        test_fraction: as for `load`.
-        scale: as for `load`; targets are never scaled.
-        own_module: whether a program's own module learns from them, which gets arrays as they are, unless `scale` says
-            otherwise, but for bytes, which are pictures, and what `as_pictures` finds. Its classes are the labels' own
-            numbers.
-        labels: as for `load`.
-        header: as for `load`.
-        rules: as for `load`.
-        anew: whether items of a data set of PyTorch are to be asked for again in every epoch.
-        length: how many examples an epoch of a stream (an `IterableDataset`) has.
-        dtype: as for `load`.
-        as_pictures: whether the module wants whole numbers scaled as those of pictures are, by their largest; unless
-            given it does not, for they may be the words of an embedding.
-        pool: as for `assemble`.
-        problem: as for `load`.
-        ignore: as for `load`.
-        sample_weight: as for `load`.
-        subsample: as for `load`.
-        categorical: as for `load`.
-        binarise: as for `load`.
-        weights: of the examples of `data`, as numbers.
-        find_ids: decides whether the features are ids, which are not scaled.
+        data: Training data.
+        test: Test data of the same kind. Default: the test set of `data`, or a random split if it has none.
+        regression: Whether the labels are targets for a custom loss, which keep their values and shape. One
+            non-negative integer per example is still treated as a class index.
+        seed: Seed of the random splits and of the random transforms of a PyTorch dataset.
+        test_fraction: Fraction of the examples held out for testing if there is no test set.
+        scale: Feature scaling: "auto", "none", "minmax" or "standard". It does not apply to targets.
+        own_module: Whether the data are for a user's module. Labels are then used as class indices unchanged, and
+            `scale="auto"` scales only 8-bit integers and the arrays that `as_pictures` accepts.
+        labels: Name of the column or array that holds the labels. Default: detected.
+        header: Whether a text table has a header row. Default: detected.
+        rules: Version of the loading behavior, for reproducing the runs of an earlier release.
+        reload_each_epoch: Whether the items of a PyTorch dataset are read again in every epoch instead of once.
+        anew: Deprecated alias of `reload_each_epoch`.
+        length: Number of examples per epoch for an `IterableDataset`.
+        dtype: Dtype of the scaled features.
+        as_pictures: Callback that decides whether integer features are pixels, to be divided by their maximum. By
+            default a user's module gets them unscaled, because they may be embedding indices.
+        pool: Callback that fits one scaling and class numbering to the partitions of all ranks.
+        problem: "classification", "regression", or "auto" to decide from the labels.
+        ignore: Names of table columns to drop.
+        sample_weight: Name of the table column that holds the sample weights.
+        subsample: Fraction of the training examples to use.
+        categorical: Whether integer columns are one-hot encoded like text columns.
+        binarise: Method that binarizes the scaled features: "threshold", "inverted" or "sampled".
+        weights: Sample weights, one per example of `data`.
+        find_ids: Callback that decides whether the features are ids, such as tokens, which are not scaled.
+
+    Returns:
+        The dataset, which stores examples as flat rows, and the original shape of one example. The shape is None if the
+        examples were flat rows already, or if `data` is a name, a path, a table or a `Dataset`.
 
     Raises:
-        UsageError: what cannot be data, or does not go together.
-        DataError: their content does not fit together.
+        UsageError: The type of `data` is unsupported, or the options conflict.
+        DataError: The data are corrupt or inconsistent.
+
+    Example:
+        >>> import torch
+        >>> from anabranch.data import as_dataset
+        >>> images, labels = torch.rand(100, 1, 8, 8), torch.arange(100) % 3
+        >>> dataset, shape = as_dataset((images, labels))
+        >>> len(dataset.train), len(dataset.test), dataset.classes, shape
+        (80, 20, 3, (1, 8, 8))
     """
     config = build_config(locals())
     build = partial(_build_dataset, weights=weights, pool=pool, find_ids=find_ids)
@@ -264,7 +275,8 @@ def as_dataset(
         return _with_ids(data, find_ids) if find_ids else data, None
     if isinstance(data, str):
         return build(data, read(data, config), config), None
-    content, scalars = _collect_arrays(data, test, config, anew=anew, length=length)
+    lazy = reload_each_epoch or anew  # deprecated alias
+    content, scalars = _collect_arrays(data, test, config, lazy=lazy, length=length)
     config = _resolve_config(content, config, as_pictures)
     dataset = build("the data", _convert_arrays(content, config), config)
     if scalars and dataset.train.ids:
@@ -289,33 +301,41 @@ def _convert_table(data: Source, test: Source | None, config: DataConfig) -> Par
 def _check_applicable(data: Source, test: Source | None, config: DataConfig) -> None:
     """Reject options that do not apply to this kind of data, which is not a data frame."""
     if (config.schema.ignored or config.schema.weights) and not isinstance(data, str):
-        raise UsageError("only tables have columns to name: give a data frame, or a file.")
+        raise UsageError("ignore and sample_weight select columns by name. Pass a DataFrame or a table file.")
     if isinstance(data, str | Dataset):
         if test is not None:
-            raise UsageError("test goes with arrays or a data set of PyTorch: a named one, or ours, has its own.")
+            raise UsageError(
+                "test= cannot be combined with a dataset name, a path or an anabranch.Dataset, which provide their own "
+                "test set. Remove test=."
+            )
         return
     for name, value in (("labels", config.labels), ("header", config.header)):
         if value is not None:
-            raise UsageError(f"{name} is {value!r}, but only files have columns: give a pair (features, labels).")
+            raise UsageError(
+                f"{name}={value!r} applies only to files and tables. Remove it and pass a pair (features, labels)."
+            )
 
 
 def _check_loaded(dataset: Dataset, config: DataConfig, *, weighted: bool, pooled: bool) -> None:
     """Reject options that would have had to be applied when `dataset` was loaded."""
     if pooled:
         raise UsageError(
-            "an anabranch.Dataset is scaled and numbered by its own examples, and the other ranks' by theirs: "
-            "with partitioned give a path, or arrays."
+            "partitioned=True cannot be used with an anabranch.Dataset, because each rank has already scaled its "
+            "features and numbered its classes separately. Pass a path or arrays instead."
         )
     if weighted or config.binarise or config.subsample != 1 or (config.problem == "regression" and not dataset.targets):
-        raise UsageError("an anabranch.Dataset is ready: say how to read it to load, not to fit.")
+        raise UsageError(
+            "Sample weights, binarise, subsample and problem cannot be applied to an anabranch.Dataset that is already "
+            "loaded. Pass them to anabranch.load instead."
+        )
 
 
 def _collect_arrays(
-    data: Source, test: Source | None, config: DataConfig, *, anew: bool, length: int | None
+    data: Source, test: Source | None, config: DataConfig, *, lazy: bool, length: int | None
 ) -> tuple[Content, bool]:
     """Return the arrays of the training and test data, and whether each example was a single integer."""
-    anew = anew and not (config.categorical or config.binarise)
-    arrays_of = partial(_arrays, seed=config.seed, anew=anew, own_module=config.own_module)
+    lazy = lazy and not (config.categorical or config.binarise)
+    arrays_of = partial(_extract_arrays, seed=config.seed, lazy=lazy, own_module=config.own_module)
     x, y = arrays_of(data, "the training data", length=length, trained=True)
     x_test, y_test = None, None
     if test is not None:
@@ -331,16 +351,16 @@ def _collect_arrays(
 
 
 def _resolve_config(content: Content, config: DataConfig, as_pictures: Callable[[Array], bool] | None) -> DataConfig:
-    """Decide the problem and the scale for a program's arrays."""
+    """Return `config` with the problem type and the scaling resolved for arrays passed from Python."""
     x, y = content.x, content.y
-    scale = _check_limits(x, config, tested=content.x_test is not None)
+    scale = _check_lazy_options(x, config, tested=content.x_test is not None)
     regressed = not (config.regression or isinstance(x, Unread)) and is_regression(y, config.problem, "the data")
     if not (config.regression or regressed) and y is not None and _has_fractions(y):
         raise UsageError(
-            "the targets are no whole numbers, which classes are: for a regression, give a loss, such as "
+            "The targets are not integers, so they cannot be class labels. For a regression, pass a loss such as "
             "torch.nn.functional.mse_loss."
         )
-    if config.own_module and scale == "auto" and x.dtype.kind in "iu" and x.dtype.itemsize >= _WORDS:
+    if config.own_module and scale == "auto" and x.dtype.kind in "iu" and x.dtype.itemsize >= _MIN_ID_BYTES:
         when = config.behavior.scale_wide_integers
         scaled = when == "always" or (when == "if_images" and as_pictures is not None and as_pictures(x))
         scale = "auto" if scaled else "none"
@@ -352,7 +372,7 @@ def _has_fractions(y: Array) -> bool:
 
 
 def _convert_arrays(content: Content, config: DataConfig) -> Parts:
-    """Convert a program's arrays to tensors, with a `config` from `_resolve_config`."""
+    """Convert arrays passed from Python to tensors. `config` must come from `_resolve_config`."""
     x, y, own_module = content.x, content.y, config.own_module
     text_labels = y is not None and y.dtype.kind in "OSU" and not isinstance(x, Unread)
     raw_labels = config.regression or config.behavior.raw_labels or (own_module and not text_labels)
@@ -372,14 +392,14 @@ def _as_column(x: Array) -> Array:
 
 
 def _with_ids(dataset: Dataset, find_ids: FindIds) -> Dataset:
-    """Mark the features of a loaded data set as ids if the module takes them so."""
+    """Mark the features of a loaded dataset as ids, such as tokens, if `find_ids` reports that the module needs ids."""
     train, preparation = dataset.train, dataset.preparation
     scaling = preparation.scaling if preparation else Scaling(train.scale, train.shift)
     if train.ids or scaling.binary:
         return dataset
     stored = train
     if not scaling.changes_nothing:
-        # The values before scaling are gone, but 0 and 1 show as well what the module does with its input.
+        # The unscaled values are no longer available, but zeros and ones are enough to probe the module.
         stored = Examples(train.take(torch.arange(min(2, len(train)))).x.flatten(1).gt(0).long())
     if (ids := find_ids(stored, train.shape or dataset.shape, stored.features.dtype)) is None:
         return dataset
@@ -393,22 +413,24 @@ def _with_ids(dataset: Dataset, find_ids: FindIds) -> Dataset:
     return replace(dataset.each(preparation.scaling.apply), preparation=preparation)
 
 
-def _arrays(
-    data: object, what: str, *, length: int | None, trained: bool, seed: int, anew: bool, own_module: bool
+def _extract_arrays(
+    data: object, data_name: str, *, length: int | None, trained: bool, seed: int, lazy: bool, own_module: bool
 ) -> tuple[Array, Array | None]:
     if isinstance(data, DataLoader):
-        data = taken_from(data, what, seed, length, trained=trained, anew=anew)
+        data = taken_from(data, data_name, seed, length, trained=trained, lazy=lazy)
     if isinstance(data, IterableDataset) and length:
-        data = Stream(data, seed, what, length=length)
+        data = Stream(data, seed, data_name, length=length)
     if isinstance(data, TorchDataset | Items):
-        return of_torch(data, what, seed, anew=anew)
+        return of_torch(data, data_name, seed, lazy=lazy)
     if isinstance(data, tuple | list) and len(data) == 2:
         x, y = data
         try:
-            return of_pair(x, y, what, mapped=own_module)
+            return of_pair(x, y, data_name, mapped=own_module)
         except (ValueError, TypeError, NotImplementedError) as error:  # rows of several lengths, a sparse tensor
-            raise UsageError(f"{what} cannot be made arrays ({error}): give rows of one length, and dense.") from error
+            raise UsageError(
+                f"Cannot convert {data_name} to arrays ({error}). Pass dense rows of equal length."
+            ) from error
     raise UsageError(
-        f"a {type(data).__name__} is no data: give a pair (features, targets) of arrays or tensors, a "
-        "torch.utils.data.Dataset, an anabranch.data.Dataset, or a name such as 'mnist'."
+        f"Unsupported data type {type(data).__name__}. Pass a pair (features, targets) of arrays or tensors, a "
+        "torch.utils.data.Dataset, a DataLoader, an anabranch.Dataset, or a name such as 'mnist'."
     )

@@ -36,82 +36,84 @@ _STREAM = int.from_bytes(b"sampler")
 
 
 def batch_size_of(data: object) -> int | None:
-    """The examples of a minibatch, if `data` are a loader that says so."""
+    """Return the batch size of `data` if it is a `DataLoader` that has one, otherwise None."""
     return data.batch_size if isinstance(data, DataLoader) else None
 
 
 def taken_from(
-    loader: DataLoader[Any], what: str, seed: int, length: int | None, *, trained: bool, anew: bool
+    loader: DataLoader[Any], data_name: str, seed: int, length: int | None, *, trained: bool, lazy: bool
 ) -> TorchDataset[Any] | Items:
-    """The data set that `loader` reads; or its items, where it has a way of its own to draw or to collate them.
+    """Return the dataset of `loader`, wrapped in an `ItemSource` if its sampler or collate function must be kept.
 
     Args:
-        loader: of a map-style data set, or of a stream.
-        what: names it in messages.
-        seed: of the chance of its items and of its sampler.
-        length: of an epoch of a stream.
-        trained: whether these are training data, whose order matters.
-        anew: whether items are to be asked for again in every epoch.
+        loader: Loader of a map-style or iterable dataset.
+        data_name: Name of the data in messages.
+        seed: Base seed for the random transforms and for the sampler.
+        length: Number of items per epoch for an iterable dataset.
+        trained: Whether these are training data. The sampling order of test data is ignored.
+        lazy: Whether items are read again in every epoch instead of being cached.
     """
     if loader.batch_sampler is None:
         raise UsageError(
-            f"{what} come in batches of their own (batch_size=None): give single examples, and batch_size."
+            f"The DataLoader for {data_name} has batch_size=None, but pre-batched data are not supported. Return "
+            "single examples from the dataset and set batch_size."
         )
-    _tell_unused(loader, what, trained=trained)
+    _warn_ignored_settings(loader, data_name, trained=trained)
     dataset = loader.dataset
     sampler: Any = loader.sampler
     collate = None if loader.collate_fn is default_collate else loader.collate_fn
     if isinstance(dataset, IterableDataset):
-        return Stream(dataset, seed, what, collate, length=length) if length else dataset
+        return Stream(dataset, seed, data_name, collate, length=length) if length else dataset
     if type(sampler) is SubsetRandomSampler:
         dataset, sampler = Subset(dataset, list(sampler.indices)), SequentialSampler(sampler.indices)
-    order = _drawn_by(sampler, seed) if trained and not _takes_each_once(sampler) else None
+    order = _make_epoch_order(sampler, seed) if trained and not _is_standard_sampler(sampler) else None
     if collate is None and order is None and isinstance(dataset, TorchDataset):  # a loader reads lists, too
         return dataset
-    return Items(dataset, seed, what, collate, order, kept=None if anew else {})
+    return Items(dataset, seed, data_name, collate, order, cache=None if lazy else {})
 
 
-def _takes_each_once(sampler: Any) -> bool:
-    """As a run does; or one worker's part of them, which a run chooses itself."""
+def _is_standard_sampler(sampler: Any) -> bool:
+    """Return whether `sampler` only shuffles or shards the dataset, so that the run's own sharding can replace it."""
     if type(sampler) is RandomSampler:
         return not sampler.replacement and sampler.num_samples == len(sampler.data_source)
     return type(sampler) in (SequentialSampler, DistributedSampler)
 
 
-def _drawn_by(sampler: Any, seed: int) -> Callable[[int], Array]:
-    """The numbers of the items that `sampler` draws for an epoch, the same whoever asks, and how often."""
+def _make_epoch_order(sampler: Any, seed: int) -> Callable[[int], Array]:
+    """Return a function that maps an epoch to the indices that `sampler` draws, identically on every rank and call."""
 
     @lru_cache(maxsize=2)
     def order(epoch: int) -> Array:
-        chance, own = derive_seed(seed, _STREAM, epoch), getattr(sampler, "generator", None)
-        before = None if own is None else own.get_state()
-        with private_generators(chance):
-            if own is not None:
-                own.manual_seed(chance)
-            drawn = np.fromiter(sampler, np.int64)
-        if own is not None:
-            own.set_state(before)
-        return drawn
+        epoch_seed, rng = derive_seed(seed, _STREAM, epoch), getattr(sampler, "generator", None)
+        rng_state = None if rng is None else rng.get_state()
+        with private_generators(epoch_seed):
+            if rng is not None:
+                rng.manual_seed(epoch_seed)
+            indices = np.fromiter(sampler, np.int64)
+        if rng is not None:
+            rng.set_state(rng_state)
+        return indices
 
     return order
 
 
-def _tell_unused(loader: DataLoader[Any], what: str, *, trained: bool) -> None:
+def _warn_ignored_settings(loader: DataLoader[Any], data_name: str, *, trained: bool) -> None:
     if loader.num_workers > 0:
         notice(
-            f"num_workers={loader.num_workers} of the DataLoader of {what} is not used: workers read items themselves."
+            f"Ignoring num_workers={loader.num_workers} in the DataLoader for {data_name}. "
+            "Each rank reads its own items."
         )
     if not trained or isinstance(loader.dataset, IterableDataset):
         return
-    ordered = {
+    ignored_settings = {
         "batch_sampler": type(loader.batch_sampler) is not BatchSampler,
         "DistributedSampler": isinstance(loader.sampler, DistributedSampler),
         "shuffle=False": type(loader.sampler) is SequentialSampler,
     }
-    if unused := next((name for name, found in ordered.items() if found), None):
+    if unused := next((name for name, is_set in ignored_settings.items() if is_set), None):
         notice(
-            f"{unused} of the DataLoader of {what} is not used: each worker has a part of its own, in an order that is "
-            "new in every epoch."
+            f"Ignoring {unused} in the DataLoader for {data_name}. Each worker gets its own shard and reshuffles it in "
+            "every epoch."
         )
 
 
@@ -125,56 +127,60 @@ def from_torch(
     scale: Scale = "auto",
     classes: int | None = None,
 ) -> Dataset:
-    """A data set from map-style PyTorch data sets whose items are (x, y) or x; without `test`, `train` is split.
+    """Read map-style PyTorch datasets with items (x, y) or x into an in-memory `Dataset`.
 
-    Items may be tensors, arrays, or anything that `numpy.asarray` takes, such as PIL images; a `TensorDataset` is
-    used as it is, without a loop over its items. The options are those of `load`.
+    Items may be tensors, arrays, or anything that `numpy.asarray` accepts, such as PIL images. The tensors of a
+    `TensorDataset` are used directly. Without `test`, a test set is split from `train`. `name` is used in messages, and
+    the other options are described in `load`.
 
     Raises:
-        UsageError: a data set has no length, or an option is wrong.
-        DataError: the items have different shapes, or no whole numbers as labels.
+        UsageError: A dataset has no length, or an option is invalid.
+        DataError: The items have different shapes, or the labels are not integers.
     """
-    x, y = arrays_of(train, f"the training part of {name}")
-    x_test, y_test = (None, None) if test is None else arrays_of(test, f"the test part of {name}")
+    x, y = arrays_of(train, f"the training set of {name}")
+    x_test, y_test = (None, None) if test is None else arrays_of(test, f"the test set of {name}")
     parts = from_arrays(x, y, x_test, y_test, name)
     return assemble(name, parts, DataConfig(seed=seed, test_fraction=test_fraction, scale=scale, classes=classes))
 
 
-def arrays_of(dataset: TorchDataset[Any], what: str) -> tuple[Array, Array | None]:
-    """The features [n, ...] and labels [n, ...] of all its items; `what` names it in messages."""
+def arrays_of(dataset: TorchDataset[Any], data_name: str) -> tuple[Array, Array | None]:
+    """Stack all items of `dataset` into features [n, ...] and labels [n, ...]."""
     if isinstance(dataset, TensorDataset):
-        return _from_tensors(dataset.tensors, what)
+        return _from_tensors(dataset.tensors, data_name)
     if isinstance(dataset, IterableDataset) or not isinstance(dataset, Sized):
-        raise UsageError(f"{what} is a {type(dataset).__name__} without a length: use a map-style data set.")
-    items = [_pair(dataset[i], i, what) for i in range(len(dataset))]
+        raise UsageError(
+            f"Cannot use {type(dataset).__name__} as {data_name}, because it has no fixed length. "
+            "Use a map-style dataset."
+        )
+    items = [_split_item(dataset[i], i, data_name) for i in range(len(dataset))]
     if not items:
-        raise DataError(f"{what} is empty: it needs at least one example.")
-    x = _stacked([x for x, _ in items], what)
+        raise DataError(f"No examples in {data_name}. Provide at least one.")
+    x = _stack_items([x for x, _ in items], data_name)
     labels = [y for _, y in items if y is not None]
     if len(labels) not in (0, len(items)):
-        raise DataError(f"{what} has {len(items)} items but {len(labels)} labels: label every item or none.")
-    return x, _stacked(labels, f"the labels of {what}") if labels else None
+        raise DataError(f"Only {len(labels)} of the {len(items)} items in {data_name} have labels. Label all or none.")
+    return x, _stack_items(labels, f"the labels of {data_name}") if labels else None
 
 
-def _from_tensors(tensors: tuple[Tensor, ...], what: str) -> tuple[Array, Array | None]:
+def _from_tensors(tensors: tuple[Tensor, ...], data_name: str) -> tuple[Array, Array | None]:
     if len(tensors) not in (1, 2):
-        raise DataError(f"{what} holds {len(tensors)} tensors: it must hold features, or features and labels.")
+        raise DataError(f"Expected a TensorDataset of (x) or (x, y), but {data_name} has {len(tensors)} tensors.")
     return array_of(tensors[0]), array_of(tensors[1]) if len(tensors) == 2 else None
 
 
-def _pair(item: Any, index: int, what: str) -> tuple[Array, Array | None]:
+def _split_item(item: Any, index: int, data_name: str) -> tuple[Array, Array | None]:
     if not isinstance(item, tuple | list):
         return array_of(item), None
     if len(item) not in (1, 2):
-        raise DataError(f"item {index} of {what} has {len(item)} fields: items must be x or (x, y).")
+        raise DataError(f"Item {index} of {data_name} has {len(item)} fields. Items must be x or (x, y).")
     return array_of(item[0]), array_of(item[1]) if len(item) == 2 else None
 
 
-def _stacked(arrays: list[Array], what: str) -> Array:
+def _stack_items(arrays: list[Array], data_name: str) -> Array:
     for index, array in enumerate(arrays):
         if array.shape != arrays[0].shape:
             raise DataError(
-                f"item {index} of {what} has shape {list(array.shape)} but item 0 has {list(arrays[0].shape)}: "
-                "all items need the same shape."
+                f"Item {index} of {data_name} has shape {list(array.shape)}, but item 0 has shape "
+                f"{list(arrays[0].shape)}. All items must have the same shape."
             )
     return np.stack(arrays)
