@@ -1,17 +1,20 @@
-"""RBM, DBN, MLP and CNN, with tensor and pipeline parallelism."""
+"""RBM, DBN, MLP and CNN models, with tensor and pipeline parallelism."""
 
 from anabranch.models.dbn import DBN
 from anabranch.models.flat import flat_parameters, trained_parameters
-from anabranch.models.mlp import Activation, Start, mlp
+from anabranch.models.mlp import Activation, WeightInit, mlp
 from anabranch.models.rbm import RBM, VisibleUnits
 from anabranch.models.state import load_state_tensors
+
+Start = WeightInit  # deprecated
 
 __all__ = [
     "DBN",
     "RBM",
     "Activation",
-    "Start",
+    "Start",  # deprecated
     "VisibleUnits",
+    "WeightInit",
     "flat_parameters",
     "load_state_tensors",
     "mlp",

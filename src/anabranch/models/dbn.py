@@ -11,9 +11,29 @@ from anabranch.models.rbm import RBM, VisibleUnits
 
 
 class DBN(nn.Module):
-    """RBMs over layer sizes `(input, first, second, …)`; only the lowest may have Gaussian or Potts visible units.
+    """Deep belief network: a stack of restricted Boltzmann machines (RBMs).
 
-    Each RBM's parameters are one flat tensor of their own, for the layers are trained one after another.
+    Each RBM keeps its parameters in a separate flat tensor, because the layers are trained one after another.
+
+    Args:
+        sizes: Number of units in each layer, starting with the input.
+        units: Type of the lowest RBM's visible units. All other RBMs have Bernoulli units.
+        groups: Size of each group of visible units, if `units` is "potts".
+        std: Standard deviation of the initial weights. Biases start at zero.
+        generator: RNG for the initial weights. Default: torch's global RNG.
+        dtype: Data type of the parameters.
+
+    Example:
+        >>> import torch
+        >>> from anabranch.models import DBN
+        >>> dbn = DBN([64, 32, 16])
+        >>> x = torch.rand(8, 64)
+        >>> dbn(x).shape
+        torch.Size([8, 16])
+        >>> dbn.reconstruct(x).shape
+        torch.Size([8, 64])
+        >>> dbn.classifier(10)(x).shape
+        torch.Size([8, 10])
     """
 
     def __init__(
@@ -27,60 +47,85 @@ class DBN(nn.Module):
         dtype: torch.dtype = torch.float32,
     ) -> None:
         if len(sizes) < 2:
-            raise UsageError(f"a DBN needs an input size and at least one layer, but got {list(sizes)}.")
+            raise UsageError(f"A DBN needs an input size and at least one hidden size, but got sizes {list(sizes)}.")
         super().__init__()
         self.rbms = nn.ModuleList(rbms(sizes, units=units, groups=groups, std=std, generator=generator, dtype=dtype))
 
     @classmethod
-    def of(cls, rbms: Sequence[RBM]) -> "DBN":
-        """One of these layers, lowest first."""
+    def from_rbms(cls, rbms: Sequence[RBM]) -> "DBN":
+        """Build a DBN from existing RBMs, lowest first. The RBMs are not copied."""
         dbn = cls.__new__(cls)
         nn.Module.__init__(dbn)
         dbn.rbms = nn.ModuleList(rbms)
         return dbn
 
+    of = from_rbms  # deprecated
+
     @property
     def layers(self) -> list[RBM]:
-        """The RBMs, lowest first."""
+        """List of the RBMs in the stack, lowest first."""
         return [rbm for rbm in self.rbms if isinstance(rbm, RBM)]
 
     @property
     def sizes(self) -> list[int]:
-        """Units of every layer, the input first."""
+        """Number of units in each layer, starting with the input."""
         return [self.layers[0].visible] + [rbm.hidden for rbm in self.layers]
 
     def forward(self, x: Tensor) -> Tensor:
-        """Mean-field activities of the top layer: [batch, input] to [batch, top]."""
-        return self.up_to(x, len(self.layers))
+        """Return the top layer's mean-field activations [batch, top] for the inputs `x` [batch, input]."""
+        return self.propagate_up(x, len(self.layers))
 
-    def up_to(self, x: Tensor, layer: int) -> Tensor:
-        """Mean-field activities of the hidden units of the RBM number `layer`: 1 is the lowest, 0 the input itself."""
+    def propagate_up(self, x: Tensor, layer: int) -> Tensor:
+        """Return the mean-field activations of hidden layer `layer` for the inputs `x` [batch, input].
+
+        Layer 1 is the lowest hidden layer. Layer 0 is the input itself.
+        """
         for rbm in self.layers[:layer]:
             x = rbm(x)
         return x
 
-    def down_from(self, h: Tensor, layer: int) -> Tensor:
-        """Mean-field pass down from the hidden units of the RBM number `layer`, as in `up_to`: to [batch, input]."""
+    def propagate_down(self, h: Tensor, layer: int) -> Tensor:
+        """Map the activations `h` of hidden layer `layer` down to mean-field inputs [batch, input].
+
+        Layer 1 is the lowest hidden layer. Layer 0 is the input itself.
+        """
         for rbm in reversed(self.layers[:layer]):
             h = rbm.visible_mean(h)
         return h
 
+    up_to = propagate_up  # deprecated
+    down_from = propagate_down  # deprecated
+
     def reconstruct(self, x: Tensor) -> Tensor:
-        """Mean-field pass up and down again: [batch, input] to [batch, input]."""
-        return self.down_from(self(x), len(self.layers))
+        """Reconstruct `x` [batch, input] with a mean-field pass up to the top layer and back down."""
+        return self.propagate_down(self(x), len(self.layers))
 
     def sample(self, count: int, *, steps: int, generator: torch.Generator) -> Tensor:
-        """Mean input activities [count, input]: Gibbs sampling in the top RBM, then one pass down."""
+        """Generate samples by Gibbs sampling in the top RBM, followed by one mean-field pass down.
+
+        Args:
+            count: Number of independent samples.
+            steps: Number of full Gibbs steps in the top RBM.
+            generator: RNG for the sampling.
+
+        Returns:
+            Mean activations of the input units, [count, input].
+        """
         top = self.layers[-1]
         below = top.sample(count, steps=steps, generator=generator)
-        return self.down_from(below, len(self.layers) - 1)
+        return self.propagate_down(below, len(self.layers) - 1)
 
     def classifier(
         self, classes: int, *, dropout: float = 0.0, generator: torch.Generator | None = None
     ) -> nn.Sequential:
-        """A feed-forward network of sigmoid units with these weights (copied) and a fresh softmax layer on top.
+        """Build a sigmoid MLP from copies of the DBN's weights, with a new output layer on top.
 
-        Its output are logits [batch, classes]; the softmax is in the cross-entropy loss. `dropout` as in `mlp`.
+        The network returns logits [batch, classes]. The cross-entropy loss applies the softmax.
+
+        Args:
+            classes: Number of outputs.
+            dropout: Dropout probability after each hidden layer.
+            generator: RNG for the initial weights of the output layer.
         """
         sizes = [*self.sizes, classes]
         network = mlp(sizes, activation="sigmoid", dropout=dropout, generator=generator, dtype=self._dtype)
@@ -105,7 +150,7 @@ def rbms(
     generator: torch.Generator | None = None,
     dtype: torch.dtype = torch.float32,
 ) -> Iterator[RBM]:
-    """The layers of a `DBN`, one after another, for whoever has no room for all."""
+    """Yield the RBMs of a `DBN` one at a time, so that the whole stack need not fit in memory."""
     kinds: list[VisibleUnits] = [units] + ["bernoulli"] * (len(sizes) - 2)
     for visible, hidden, kind in zip(sizes[:-1], sizes[1:], kinds, strict=True):
         yield RBM(

@@ -15,24 +15,24 @@ _SEQUENCES: dict[str, type] = {"list": list, "tuple": tuple, "set": set, "Size":
 
 
 def encode(name: str, value: object) -> Tensor:
-    """Encode the state dict entry `name` as the bytes [n] of a JSON text."""
+    """Encode `value` as JSON text in a uint8 tensor [n]. `name` identifies the state dict entry in errors."""
     try:
         text = json.dumps(_to_json(value))
     except TypeError as error:
         raise UsageError(
-            f"the module's state '{name}' contains an object of type {error}, which cannot be stored without pickle. "
+            f"The module's state '{name}' contains an object of type {error}, which cannot be stored without pickle. "
             "Use only tensors, arrays, numbers, strings, bytes, and lists, tuples and dicts of these."
         ) from None
     return torch.frombuffer(bytearray(text.encode()), dtype=torch.uint8)
 
 
 def decode(encoded: Tensor, device: torch.device) -> Any:
-    """Invert `encode`. Tensors that were on an accelerator are placed on `device`."""
+    """Decode a value that `encode` has stored. Tensors that were on an accelerator are placed on `device`."""
     return _from_json(json.loads(encoded.cpu().numpy().tobytes()), device)
 
 
 def _to_json(value: object) -> Any:
-    """Return a JSON scalar, or a list that starts with the name of a type."""
+    """Convert `value` to a JSON scalar, or to a list whose first item names its type."""
     kind = type(value).__name__
     if isinstance(value, np.ndarray | np.generic) and not value.dtype.hasobject:
         return ["array", value.dtype.str, None if np.isscalar(value) else value.shape, _to_text(value.tobytes())]

@@ -1,4 +1,4 @@
-"""One contiguous tensor for all parameters of a module: what optimizers and communicators work on."""
+"""Storage of a module's parameters in one contiguous tensor, on which optimizers and communicators operate."""
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -11,15 +11,15 @@ from torch.nn.parameter import is_lazy
 
 from anabranch.errors import UsageError
 
-# Parameters that are separate objects but share memory, as after `decoder.weight.data = encoder.weight.data.t()`.
-#
-# Copying, converting or flattening a module would silently untie them. `find_aliases` records the sharing, and
-# `restore_aliases` sets it up again in the new memory.
-
 
 @dataclass(frozen=True)
 class Alias:
-    """A tensor that is a strided view of another one. Both are given by their index in a list of tensors."""
+    """Record that one tensor in a list (at `index`) is a strided view of another (at `owner`).
+
+    Separate parameters can share memory, as after `decoder.weight.data = encoder.weight.data.t()`. Copying, converting
+    or flattening a module would silently untie them. `find_aliases` records the sharing, and `restore_aliases` sets it
+    up again in the new memory.
+    """
 
     index: int
     owner: int
@@ -28,7 +28,7 @@ class Alias:
     offset: int
 
     def view_of(self, owner: Tensor) -> Tensor:
-        """Return the same view of `owner`, a contiguous tensor of the owner's shape."""
+        """Apply the recorded shape, stride and offset to `owner`, a contiguous tensor of the owner's shape."""
         return owner.as_strided(self.shape, self.stride, owner.storage_offset() + self.offset)
 
 
@@ -70,16 +70,16 @@ M = TypeVar("M", bound=nn.Module)
 def flat_parameters(module: nn.Module) -> Tensor:
     """Return the trained parameters of `module` as one contiguous tensor [P]; the parameters become views of it.
 
-    Calling it again returns the same memory, as long as nothing has replaced the parameters (`module.to(...)` does).
+    Repeated calls return the same memory, unless the parameters were replaced, for example by `module.to(...)`.
 
     Raises:
-        UsageError: the module has no parameters, or parameters of several dtypes or devices.
+        UsageError: The module has no parameters, or its parameters differ in dtype or device.
     """
     return FlatParameters(trained_parameters(module)).weights
 
 
 class FlatParameters:
-    """One flat tensor for a list of parameters, kept consistent with what user code does to them.
+    """Flat tensor that backs a list of parameters and stays consistent when user code modifies them.
 
     Most parameters become views of `weights`. These do not:
 
@@ -94,8 +94,8 @@ class FlatParameters:
 
     Attributes:
         weights: The flat tensor [P].
-        parts: Its views, in the shapes of the parameters.
-        frozen: Indices of the parameters that `pull` has found frozen.
+        parts: Views of `weights`, one in the shape of each parameter.
+        frozen: Indices of the parameters that were frozen after construction, as detected by `pull`.
     """
 
     def __init__(self, parameters: Sequence[nn.Parameter], *, master: bool = False) -> None:
@@ -121,11 +121,14 @@ class FlatParameters:
                 part.copy_(parameter.detach())
                 parameter.grad = None
                 if index not in self._copied:
-                    parameter.data = self._views[index]  # one after another, so that each frees its own memory
+                    parameter.data = self._views[index]  # Freeing the old storage now limits peak memory.
             restore_aliases(parameters, self.aliases)
 
     def pull(self, *, freeze: bool = True) -> None:
-        """Take over changes to the parameters: new values, a replaced `.data`, and with `freeze` also freezing."""
+        """Update the flat tensor from parameters whose values or `.data` were changed by user code.
+
+        With `freeze`, also detach newly frozen parameters from the flat tensor.
+        """
         for index, parameter in enumerate(self.parameters):
             if index in self._aliased:
                 continue
@@ -140,7 +143,7 @@ class FlatParameters:
             self.parameters[index].data.copy_(self.parts[index])
 
     def release(self) -> None:
-        """Give each view memory of its own again, so that the flat tensor can be freed."""
+        """Give each parameter its own storage again, so that the flat tensor can be freed."""
         for parameter, address in zip(self.parameters, self._addresses, strict=True):
             if parameter.data_ptr() == address:
                 parameter.data = parameter.data.clone()
@@ -159,15 +162,16 @@ class FlatParameters:
         values = parameter.detach()
         if (values.shape, values.dtype, values.device) != (part.shape, self._dtypes[index], part.device):
             raise UsageError(
-                f"a parameter of shape {list(part.shape)} was resized, moved or converted during training: it is now "
-                f"{list(values.shape)}, {values.dtype}, on {values.device}. Do that before or after training."
+                f"A parameter of shape {list(part.shape)} was resized, moved or converted during training: it is now "
+                f"{list(values.shape)}, {values.dtype}, on {values.device}. Make this change before or after training."
             )
         if values.dtype == part.dtype or index in self.frozen:
             part.copy_(values)
         else:
-            # Keep the digits that the parameter cannot hold, so that small outer updates add up.
+            # Keep the digits that the parameter cannot hold, so that small outer updates add up. Drop them where
+            # they would change the rounded value.
             part.sub_(part.to(values.dtype)).add_(values)
-            torch.where(part.to(values.dtype) == values, part, values, out=part)  # unless they would change it
+            torch.where(part.to(values.dtype) == values, part, values, out=part)
         self.frozen.discard(index)
         if index not in self._copied:
             parameter.data = self._views[index]
@@ -175,7 +179,7 @@ class FlatParameters:
 
 
 def _with_own_storage(view: Tensor) -> Tensor:
-    """Return a tensor on the memory of the contiguous `view` whose storage covers nothing else."""
+    """Return a tensor that shares memory with the contiguous `view`, but whose storage spans only that memory."""
     start = int(view.storage_offset()) * view.element_size()
     return view.new_empty(0).set_(view.untyped_storage()[start : start + view.nbytes], 0, view.shape, view.stride())
 
@@ -185,39 +189,45 @@ def _flat_dtype(parameters: Sequence[nn.Parameter], *, master: bool) -> torch.dt
     if master and len({p.device for p in parameters}) == 1 and all(p.is_floating_point() for p in parameters):
         return reduce(torch.promote_types, (dtype for dtype, _ in kinds), torch.float32)
     if len(kinds) != 1:
-        found = ", ".join(sorted(f"{dtype} on {device}" for dtype, device in kinds)) or "none"
-        raise UsageError(f"a model needs parameters of one dtype on one device, but its parameters are: {found}.")
+        listing = ", ".join(sorted(f"{dtype} on {device}" for dtype, device in kinds)) or "none"
+        raise UsageError(f"The model must have parameters, all of one dtype and on one device. Found: {listing}.")
     return parameters[0].dtype
 
 
 def trained_parameters(module: nn.Module) -> list[nn.Parameter]:
-    """Those that require a gradient, each once; all where none does, as in an RBM, which computes its own."""
+    """Return the parameters of `module` that require a gradient, each listed once.
+
+    If none requires a gradient, return all parameters. This covers RBMs, whose gradients do not come from autograd.
+    """
     parameters = list(module.parameters())
     return [p for p in parameters if p.requires_grad] or parameters
 
 
-def without_values(make: Callable[[], M]) -> M:
-    """The module that `make` makes, with memory for its parameters and no values: torch would draw them by chance."""
-    here = torch.empty(0).device  # get_default_device does not see `default_modes`
+def without_values(factory: Callable[[], M]) -> M:
+    """Build a module with `factory` and allocate its parameters uninitialized, without drawing random numbers."""
+    device = torch.empty(0).device  # `torch.get_default_device` does not see `default_modes`.
     with torch.device("meta"):
-        module = make()
-    return module.to_empty(device=here)
+        module = factory()
+    return module.to_empty(device=device)
 
 
-def lay_out(outline: nn.Module, room: Callable[[int, torch.dtype], Tensor]) -> None:
-    """Give the parameters of a module without values one tensor [P], from `room`, and its buffers their own."""
-    named = list(outline.named_parameters())
-    flat = room(sum(p.numel() for _, p in named), named[0][1].dtype)
+def lay_out(meta_module: nn.Module, allocate: Callable[[int, torch.dtype], Tensor]) -> None:
+    """Materialize a meta-device module, with its parameters as views of one flat tensor.
+
+    `allocate(size, dtype)` returns the flat tensor [P]. Buffers become separate zero tensors on the CPU.
+    """
+    named = list(meta_module.named_parameters())
+    flat = allocate(sum(p.numel() for _, p in named), named[0][1].dtype)
     for (name, parameter), view in zip(named, views(flat, [p for _, p in named]), strict=True):
-        path, _, last = name.rpartition(".")
-        setattr(outline.get_submodule(path), last, nn.Parameter(view, parameter.requires_grad))
-    for name, buffer in list(outline.named_buffers()):
-        path, _, last = name.rpartition(".")
-        setattr(outline.get_submodule(path), last, torch.zeros_like(buffer, device="cpu"))
+        path, _, attribute = name.rpartition(".")
+        setattr(meta_module.get_submodule(path), attribute, nn.Parameter(view, parameter.requires_grad))
+    for name, buffer in list(meta_module.named_buffers()):
+        path, _, attribute = name.rpartition(".")
+        setattr(meta_module.get_submodule(path), attribute, torch.zeros_like(buffer, device="cpu"))
 
 
 def views(flat: Tensor, like: list[nn.Parameter]) -> list[Tensor]:
-    """Cut `flat` [P] into views of the shapes of `like`, in their order."""
+    """Split `flat` [P] into consecutive views with the shapes of the parameters in `like`."""
     parts = torch.split(flat, [p.numel() for p in like])
     return [part.view(p.shape) for part, p in zip(parts, like, strict=True)]
 

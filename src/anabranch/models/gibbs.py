@@ -1,10 +1,11 @@
-"""Gibbs sampling on the way from independent units to an RBM: what annealing and parallel tempering share.
+"""Gibbs sampling between independent units and an RBM, as used by annealing and parallel tempering.
 
-With a base field η₀, the machine's own η, and the gain U(v, h) = (η - η₀)·v + h·(b + Wv):
+With the input ("field") η₀ of the independent visible units, the RBM's own visible bias field η, and the gain
+U(v, h) = (η - η₀)·v + h·(b + Wv):
 
-    p_β(v, h) ∝ p_0(v) exp(β U(v, h))          β = 0: independent units; β = 1: the machine
+    p_β(v, h) ∝ p_0(v) exp(β U(v, h))          β = 0: independent units; β = 1: the RBM
 
-A Gaussian unit keeps its variance on the way: scaling the whole energy would make that infinite at β = 0.
+Gaussian units keep their variance at every β. Scaling the whole energy would make the variance infinite at β = 0.
 """
 
 from collections.abc import Iterable
@@ -21,13 +22,15 @@ from anabranch.models.rbm import RBM, bernoulli
 
 
 class Gibbs:
-    """Steps in `rbm`, as its weights are at each, with noise of its own. A β is a number, or [rows, 1].
+    """Gibbs sampler for an RBM, with its own RNG state.
+
+    Each step uses the current weights of the RBM. An inverse temperature β is a float or a tensor [rows, 1].
 
     Attributes:
-        rbm: which.
-        ways: to multiply, if not torch's.
-        base: η₀ [visible]; at first that of hidden units which are half on.
-        generator: of all noise but that of binary states on the CPU.
+        rbm: RBM to sample from.
+        ways: Matmul implementations, or None to use torch's.
+        base: Input η₀ [visible] to the visible units at β = 0. Initially the input when all hidden units are 0.5.
+        generator: RNG for all samples except binary states on the CPU, which the compiled kernels draw.
     """
 
     def __init__(self, rbm: RBM, seed: int = 0, ways: Ways | None = None) -> None:
@@ -37,37 +40,37 @@ class Gibbs:
         self.seed(seed)
 
     def seed(self, seed: int) -> None:
-        """Start the streams of `seed`."""
+        """Seed both of the sampler's RNGs."""
         self.generator.manual_seed(seed)
         self._noise.seed(seed)
 
     def get_state(self) -> Tensor:
-        """Where the stream stands, in bytes."""
+        """Return the state of the sampler's RNGs as a byte tensor."""
         return torch.cat([self._noise.get_state(), self.generator.get_state()])
 
     def set_state(self, state: Tensor) -> None:
-        """Go on from there."""
+        """Restore an RNG state that `get_state` returned."""
         self._noise.set_state(state[: self._noise.state.nbytes])
         self.generator.set_state(state[self._noise.state.nbytes :].clone())
 
     def activation(self, v: Tensor) -> Tensor:
-        """Of the hidden units at β = 1: b + Wv, [rows, hidden]."""
+        """Return the hidden units' logits b + Wv, [rows, hidden], at inverse temperature β = 1."""
         if self.ways:
             self.ways.up(v, self.rbm.weight.t(), out := self.rbm.hidden_bias.repeat(len(v), 1), 1.0)
             return out
         return F.linear(v, self.rbm.weight, self.rbm.hidden_bias)
 
-    def binary(self, activation: Tensor) -> Tensor:
-        """States of logistic units; their `activation` becomes their probability, in one pass on the CPU."""
-        if not activation.is_cpu:
-            return bernoulli(activation.sigmoid_(), self.generator)
-        x, states = activation.numpy(), torch.empty_like(activation)
+    def binary(self, logits: Tensor) -> Tensor:
+        """Sample binary states from `logits`, which are overwritten with their probabilities."""
+        if not logits.is_cpu:
+            return bernoulli(logits.sigmoid_(), self.generator)
+        x, states = logits.numpy(), torch.empty_like(logits)
         no_bias, unused = np.zeros((2, x.shape[1]), x.dtype)
         sample_hidden(x, no_bias, self._noise.state, x.dtype.type(1), states.numpy(), unused)
         return states
 
     def visible(self, h: Tensor, beta: Tensor | float | None = None) -> Tensor:
-        """States drawn from p_β(v | h); at β = 1 unless given."""
+        """Sample visible states from p(v | h) at the inverse temperature `beta`. Default: 1."""
         if self.ways:
             self.ways.down(h, self.rbm.weight, field := self.rbm.bias_field.repeat(len(h), 1), 1.0)
         else:
@@ -77,16 +80,19 @@ class Gibbs:
         return self.binary(field) if self.rbm.units == "bernoulli" else self.rbm.drawn_in(field, self.generator)
 
     def run(self, v: Tensor, steps: int) -> Tensor:
-        """Visible states after so many full steps at β = 1."""
+        """Run `steps` full Gibbs steps from the visible states `v`, and return the final visible states."""
         for _ in range(steps):
             v = self.visible(self.binary(self.activation(v)))
         return v
 
     def tempered(self, h: Tensor) -> tuple[Tensor, Tensor]:
-        """One step of parallel tempering (Desjardins et al. 2010) on hidden states [temperatures, chains, hidden].
+        """Run one step of parallel tempering (Desjardins et al. 2010) on `h` [temperatures, chains, hidden], in place.
 
-        They change in place: a Gibbs step at each β, evenly from 1 down to 0; then even neighbours may swap, then odd
-        ones. Returns the visible states and hidden probabilities at β = 1.
+        Each temperature takes one Gibbs step, with β evenly spaced from 1 down to 0. Then the even pairs of neighboring
+        temperatures may swap states, followed by the odd pairs.
+
+        Returns:
+            The visible states and the hidden probabilities at β = 1.
         """
         levels, chains, _ = h.shape
         if levels == 1:
@@ -107,9 +113,12 @@ class Gibbs:
 
 
 def tempered_states(gibbs: Gibbs, count: int, temperatures: int, steps: Iterable[int]) -> Tensor:
-    """Hidden states [count, hidden] of independent ladders of so many `temperatures`, from a random start."""
+    """Sample hidden states [count, hidden] from `count` independent parallel tempering runs.
+
+    Each run has `temperatures` chains, starts from random states, and takes one step per item of `steps`.
+    """
     if min(count, temperatures) < 1:
-        raise UsageError(f"there cannot be {count} samples at {temperatures} temperatures: use 1 or more.")
+        raise UsageError(f"Cannot draw {count} samples at {temperatures} temperatures. Both must be at least 1.")
     h = gibbs.binary(gibbs.rbm.weight.new_zeros(temperatures * count, gibbs.rbm.hidden)).view(temperatures, count, -1)
     for _ in steps:
         gibbs.tempered(h)
@@ -117,12 +126,13 @@ def tempered_states(gibbs: Gibbs, count: int, temperatures: int, steps: Iterable
 
 
 def imputed(gibbs: Gibbs, x: Tensor, steps: int) -> Tensor:
-    """`x` [n, visible] with each NaN replaced by its mean given the rest of its row.
+    """Return `x` [n, visible] with each NaN replaced by its expected value, given the rest of its row.
 
-    A chain for each row keeps the known units clamped. The conditional means of its last four fifths are averaged.
+    Each row runs a Gibbs chain with the known units clamped. The first fifth of the steps is discarded as burn-in, and
+    the conditional means of the remaining steps are averaged.
     """
     if steps < 1:
-        raise UsageError(f"a chain needs 1 step or more, not {steps}.")
+        raise UsageError(f"The number of Gibbs steps must be at least 1, but got {steps}.")
     rbm, missing, total = gibbs.rbm, x.isnan(), torch.zeros_like(x)
     v = rbm.mean_in(gibbs.base[None])
     for step in range(steps):

@@ -1,4 +1,4 @@
-"""Feed-forward networks: linear layers with one kind of unit between, and a linear top for a softmax loss."""
+"""Multilayer perceptrons: linear layers with one activation function between them and logits as outputs."""
 
 import itertools
 import math
@@ -12,9 +12,14 @@ from anabranch.errors import UsageError
 from anabranch.models.flat import flat_parameters
 
 Activation = Literal["sigmoid", "relu", "tanh", "identity"]
-Start = Literal["fan-in", "glorot", "unit-interval"]
-"""Initial weights: uniform in ±1/√fan_in with biases of zero; or weights and biases alike uniform in
-±√(6 / (fan_in + fan_out)) (Glorot & Bengio 2010), or in [0, 1]."""
+WeightInit = Literal["fan-in", "glorot", "unit-interval"]
+"""Initialization scheme of linear layers.
+
+- "fan-in": Weights are uniform in ±1/√fan_in, as in `torch.nn.Linear`. Biases are zero.
+- "glorot": Weights and biases are uniform in ±√(6 / (fan_in + fan_out)) (Glorot & Bengio 2010).
+- "unit-interval": Weights and biases are uniform in [0, 1] (Alowaisheq & Dhami 2015). This saturates wide layers.
+"""
+Start = WeightInit  # deprecated
 UNITS: dict[Activation, type[nn.Module]] = {
     "sigmoid": nn.Sigmoid,
     "relu": nn.ReLU,
@@ -28,18 +33,35 @@ def mlp(
     *,
     activation: Activation = "relu",
     dropout: float = 0.0,
-    start: Start = "fan-in",
+    init: WeightInit | None = None,
+    start: WeightInit = "fan-in",  # deprecated
     generator: torch.Generator | None = None,
     dtype: torch.dtype = torch.float32,
 ) -> nn.Sequential:
-    """A multilayer perceptron over layer sizes `(input, hidden…, output)`: [batch, input] to logits [batch, output].
+    """Build a multilayer perceptron that maps inputs [batch, input] to logits [batch, output].
 
-    By default weights are uniform in ±1/√fan_in (torch's own rule for linear layers, from an explicit generator),
-    biases zero. A `start` in the unit interval is Alowaisheq & Dhami's (2015); it saturates the units of a wide layer.
-    `dropout` is the probability with which a hidden unit is left out of a training step (Srivastava et al. 2014).
+    Args:
+        sizes: Number of units in each layer: the input, any hidden layers, and the output.
+        activation: Activation function of the hidden layers.
+        dropout: Dropout probability after each hidden layer (Srivastava et al. 2014).
+        init: Initialization scheme, see `WeightInit`. Default: "fan-in", which draws weights uniformly from
+            ±1/√fan_in and sets biases to zero.
+        start: Former name of `init`, deprecated.
+        generator: RNG for the initial weights. Default: torch's global RNG.
+        dtype: Data type of the parameters.
+
+    Example:
+        >>> import torch
+        >>> from anabranch.models import mlp
+        >>> network = mlp([64, 32, 10], dropout=0.2)
+        >>> [type(layer).__name__ for layer in network]
+        ['Linear', 'ReLU', 'Dropout', 'Linear']
+        >>> network(torch.rand(8, 64)).shape
+        torch.Size([8, 10])
     """
-    made = layers(sizes, activation=activation, dropout=dropout, start=start, generator=generator, dtype=dtype)
-    network = nn.Sequential(*made)
+    init = init or start  # deprecated
+    modules = layers(sizes, activation=activation, dropout=dropout, start=init, generator=generator, dtype=dtype)
+    network = nn.Sequential(*modules)
     flat_parameters(network)
     return network
 
@@ -49,19 +71,19 @@ def layers(
     *,
     activation: Activation = "relu",
     dropout: float = 0.0,
-    start: Start = "fan-in",
+    start: WeightInit = "fan-in",
     generator: torch.Generator | None = None,
     dtype: torch.dtype = torch.float32,
 ) -> Iterator[nn.Module]:
-    """Those of `mlp`, one after another, for whoever has no room for all."""
+    """Yield the modules of an MLP one at a time, so that the whole network need not fit in memory."""
     if len(sizes) < 2 or min(sizes) < 1:
-        raise UsageError(f"an MLP needs an input and an output size, all positive, but got {list(sizes)}.")
+        raise UsageError(f"An MLP needs at least two layer sizes (input and output), all positive. Got {list(sizes)}.")
     if not 0 <= dropout < 1:
-        raise UsageError(f"dropout is a probability in [0, 1), not {dropout}.")
+        raise UsageError(f"The dropout probability must be in [0, 1), but got {dropout}.")
     for number, (fan_in, fan_out) in enumerate(itertools.pairwise(sizes), 2):
-        layer = _linear(fan_in, fan_out, dtype)
+        layer = _empty_linear(fan_in, fan_out, dtype)
         with torch.no_grad():
-            low, high = _interval(start, fan_in, fan_out)
+            low, high = _init_range(start, fan_in, fan_out)
             layer.weight.uniform_(low, high, generator=generator)
             if start == "fan-in":
                 layer.bias.zero_()
@@ -74,16 +96,16 @@ def layers(
                 yield nn.Dropout(dropout)
 
 
-def _linear(fan_in: int, fan_out: int, dtype: torch.dtype) -> nn.Linear:
-    """Without values. torch's own `skip_init` imports its compiler for that, which takes a second."""
+def _empty_linear(fan_in: int, fan_out: int, dtype: torch.dtype) -> nn.Linear:
+    """Return an uninitialized linear layer. `torch.nn.utils.skip_init` would spend a second importing the compiler."""
     layer = nn.Linear(fan_in, fan_out, device="meta")
     layer.weight = nn.Parameter(torch.empty(fan_out, fan_in, dtype=dtype))
     layer.bias = nn.Parameter(torch.empty(fan_out, dtype=dtype))
     return layer
 
 
-def _interval(start: Start, fan_in: int, fan_out: int) -> tuple[float, float]:
-    if start == "unit-interval":
+def _init_range(init: WeightInit, fan_in: int, fan_out: int) -> tuple[float, float]:
+    if init == "unit-interval":
         return 0.0, 1.0
-    bound = 1 / math.sqrt(fan_in) if start == "fan-in" else math.sqrt(6 / (fan_in + fan_out))
+    bound = 1 / math.sqrt(fan_in) if init == "fan-in" else math.sqrt(6 / (fan_in + fan_out))
     return -bound, bound

@@ -1,4 +1,4 @@
-"""What a module does beside computing: its mode, and the hooks of a user."""
+"""Helpers that switch a module to evaluation mode and detect hooks on it."""
 
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
@@ -10,7 +10,7 @@ from anabranch.seeding import private_generators
 
 
 def fixed_noise(network: nn.Module) -> AbstractContextManager[None]:
-    """Return a context in which `network` draws the same random numbers every time, and none of the program's."""
+    """Return a context in which `network` draws from a fixed seed and leaves the global RNG state unchanged."""
     devices = (parameter.device for parameter in network.parameters())
     return private_generators(0, next(devices, torch.device("cpu")))
 
@@ -24,24 +24,24 @@ def evaluating(network: nn.Module) -> Iterator[None]:
 
 @contextmanager
 def eval_mode(network: nn.Module) -> Iterator[None]:
-    """Without dropout and the like; afterwards each part of the network is in the mode in which it was."""
+    """Put `network` in evaluation mode for a block, then restore the previous mode of each submodule."""
     was_training, modes = network.training, [(module, module.training) for module in network.modules()]
     network.eval()
     try:
         yield
     finally:
-        network.train(was_training)  # a module may do more than note its mode
+        network.train(was_training)  # A module may override `train` to do more than set the flag.
         for module, training in modes:
             module.training = training
 
 
 def hooked(module: nn.Module) -> bool:
-    """Whether a user's own code is called when `module` computes, or is differentiated."""
+    """Return whether `module` itself has forward, backward or parameter gradient hooks. Submodules are not checked."""
     hooks = (module._forward_hooks, module._forward_pre_hooks, module._backward_hooks, module._backward_pre_hooks)
     return any(hooks) or hooked_weights(module)
 
 
 def hooked_weights(module: nn.Module) -> bool:
-    """Whether it is called with the gradients of the module's own parameters."""
-    gradients = [(p._backward_hooks, p._post_accumulate_grad_hooks) for p in module.parameters(recurse=False)]
-    return any(any(each) for each in gradients)
+    """Return whether a direct parameter of `module` has a gradient hook."""
+    hooks = [(p._backward_hooks, p._post_accumulate_grad_hooks) for p in module.parameters(recurse=False)]
+    return any(any(pair) for pair in hooks)

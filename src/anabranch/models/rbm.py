@@ -1,14 +1,15 @@
 """The restricted Boltzmann machine.
 
-Smolensky 1986; Hinton 2002 (contrastive divergence); the conventions of Hinton, "A practical guide to training
-restricted Boltzmann machines", 2010. With W [hidden, visible], visible bias a, hidden bias b:
+See Smolensky 1986 and Hinton 2002 (contrastive divergence). The conventions follow Hinton, "A practical guide to
+training restricted Boltzmann machines", 2010. With W [hidden, visible], visible bias a and hidden bias b:
 
     Bernoulli visible units:  E(v, h) = -a·v - b·h - h·Wv              v in {0, 1}, or probabilities in [0, 1]
-    Gaussian visible units:   E(v, h) = |v - a|²/2 - b·h - h·Wv        unit variance: standardise the data
-    with learnt variance:     E(v, h) = Σ (v - a)²/2σ² - b·h - h·Wv    the W of Cho, Ilin & Raiko 2011 is σ² times ours
-    Potts visible units:      as Bernoulli ones, in groups of which exactly one is on; a group of one is Bernoulli
+    Gaussian visible units:   E(v, h) = |v - a|²/2 - b·h - h·Wv        unit variance, so standardize the data
+    with learned variance:    E(v, h) = Σ (v - a)²/2σ² - b·h - h·Wv    the W of Cho, Ilin & Raiko 2011 is σ² times this
+    Potts visible units:      the Bernoulli energy, with one-hot groups of units; a group of one unit is Bernoulli
 
-In each, p(v | h) is proportional to exp(field · v), times exp(-v²/2σ²) of Gaussian units: the field is a/σ² + Wᵀh.
+In each case p(v | h) is proportional to exp(field · v), times exp(-v²/2σ²) for Gaussian units. The field is the total
+input to the visible units, a/σ² + Wᵀh.
 """
 
 import math
@@ -24,56 +25,72 @@ from torch.nn import functional as F
 from anabranch.errors import UsageError
 from anabranch.models.flat import flat_parameters
 
-# Groups of Potts units of any sizes, side by side in one row, and as a table in which each has a row of its own.
-
 
 class PottsGroups:
-    """Groups of these `sizes`. One of a single unit has a second state, in which that is off.
+    """Layout of Potts (one-hot categorical) units in consecutive groups of the given `sizes`.
+
+    It converts between a flat row of all units and a padded table with one row per group. A group of a single unit is
+    a Bernoulli unit: it has a second state in which the unit is off.
 
     Attributes:
-        alone: [units] bool, whether a unit is such.
+        alone: Boolean mask [units] of the units that form a group by themselves.
     """
 
     def __init__(self, sizes: tuple[int, ...], device: torch.device) -> None:
-        off, never, width = sum(sizes), sum(sizes) + 1, max(2, *sizes)
+        off, padding, width = sum(sizes), sum(sizes) + 1, max(2, *sizes)
         rows = [[*range(end - n, end), *[off] * (n == 1)] for n, end in zip(sizes, accumulate(sizes), strict=True)]
-        table = torch.tensor([row + [never] * (width - len(row)) for row in rows])
+        table = torch.tensor([row + [padding] * (width - len(row)) for row in rows])
         self._table, self._units = table.to(device), (table.flatten() < off).nonzero()[:, 0].to(device)
         self.alone = torch.tensor([n == 1 for n in sizes for _ in range(n)]).to(device)
 
     def padded(self, field: Tensor) -> Tensor:
-        """[batch, units] to [batch, groups, states], with -∞ for states that a group has not."""
+        """Convert logits [batch, units] to a table [batch, groups, states], padding smaller groups with -∞."""
         return F.pad(F.pad(field, (0, 1)), (0, 1), value=-torch.inf)[:, self._table]
 
     def flat(self, table: Tensor) -> Tensor:
-        """The reverse."""
+        """Convert a padded table [batch, groups, states] back to [batch, units]."""
         return table.flatten(1)[:, self._units]
 
     def drawn(self, field: Tensor, generator: torch.Generator) -> Tensor:
-        """One state of each group, [batch, units]."""
-        below = self.padded(field).softmax(2).cumsum(2)
-        total = below[:, :, -1:]
-        chosen = (below < torch.empty_like(total).uniform_(generator=generator) * total).sum(2, keepdim=True)
-        return self.flat(torch.zeros_like(below).scatter_(2, chosen, 1))
+        """Sample one state per group from the logits `field` [batch, units], and return the states one-hot encoded."""
+        cumulative = self.padded(field).softmax(2).cumsum(2)
+        total = cumulative[:, :, -1:]
+        chosen = (cumulative < torch.empty_like(total).uniform_(generator=generator) * total).sum(2, keepdim=True)
+        return self.flat(torch.zeros_like(cumulative).scatter_(2, chosen, 1))
 
 
 potts_groups = lru_cache(8)(PottsGroups)
 
 
 VisibleUnits = Literal["bernoulli", "gaussian", "learnt-gaussian", "potts"]
-LEAST_VARIANCE = 0.01  # that is learnt: a constant column would else have an infinite likelihood
+LEAST_VARIANCE = 0.01  # Without a lower bound on the learned variance, a constant column has infinite likelihood.
 
 
 class RBM(nn.Module):
-    """Stochastic binary hidden units over Bernoulli, Gaussian or Potts visible units.
+    """Restricted Boltzmann machine with binary hidden units and Bernoulli, Gaussian or Potts visible units.
 
     Args:
-        visible: number of visible units.
-        hidden: number of hidden units.
-        units: kind of the visible units.
-        groups: of Potts units, the size of each.
-        std: standard deviation of the initial weights; biases start at zero.
-        generator: source of the initial weights.
+        visible: Number of visible units.
+        hidden: Number of hidden units.
+        units: Type of the visible units: "bernoulli", "gaussian" (unit variance), "learnt-gaussian" (learned
+            variance) or "potts" (one-hot groups, for categorical data).
+        groups: Size of each group of Potts units. The sizes must add up to `visible`.
+        std: Standard deviation of the initial weights. Biases start at zero.
+        generator: RNG for the initial weights. Default: torch's global RNG.
+        dtype: Data type of the parameters.
+
+    Example:
+        >>> import torch
+        >>> from anabranch.models import RBM
+        >>> generator = torch.Generator().manual_seed(0)
+        >>> rbm = RBM(6, 3, generator=generator)
+        >>> v = rbm.sample(4, steps=10, generator=generator)
+        >>> v.shape
+        torch.Size([4, 6])
+        >>> rbm(v).shape  # p(h = 1 | v)
+        torch.Size([4, 3])
+        >>> rbm.free_energy(v).shape
+        torch.Size([4])
     """
 
     def __init__(
@@ -89,26 +106,31 @@ class RBM(nn.Module):
     ) -> None:
         if visible < 1 or hidden < 1:
             raise UsageError(
-                f"an RBM needs at least one unit in each layer, not {visible} visible and {hidden} hidden."
+                f"An RBM needs at least one unit in each layer, but got {visible} visible and {hidden} hidden units."
             )
         if (units == "potts" or groups) and (units != "potts" or sum(groups) != visible or min(groups) < 1):
-            raise UsageError(f"Potts units, and no others, have groups, which add up to {visible}: not {list(groups)}.")
+            raise UsageError(
+                f"Invalid groups {list(groups)} for units={units!r}. Potts units need positive group sizes that add "
+                f"up to {visible}, and other unit types take no groups."
+            )
         super().__init__()
         self.groups = tuple(groups)
         weight = torch.empty(hidden, visible, dtype=dtype)
-        if not weight.is_meta:  # an outline has no values; torch would import its compiler for them, for a second
+        if not weight.is_meta:  # Sampling on the meta device would spend a second importing torch's compiler.
             weight.normal_(0, std, generator=generator)
         self._own(weight, torch.zeros(visible, dtype=dtype), torch.zeros(hidden, dtype=dtype), units)
 
     @classmethod
-    def of(
+    def from_parameters(
         cls, weight: Tensor, visible_bias: Tensor, hidden_bias: Tensor, *, units: VisibleUnits = "bernoulli"
     ) -> "RBM":
-        """One with copies of these parameters: [hidden, visible], [visible], [hidden]."""
+        """Build an RBM from copies of `weight` [hidden, visible], `visible_bias` and `hidden_bias`."""
         rbm = cls.__new__(cls)
         nn.Module.__init__(rbm)
         rbm._own(weight.clone(), visible_bias.clone(), hidden_bias.clone(), units)
         return rbm
+
+    of = from_parameters  # deprecated
 
     def _own(self, weight: Tensor, visible_bias: Tensor, hidden_bias: Tensor, units: VisibleUnits) -> None:
         self.units = units
@@ -122,11 +144,18 @@ class RBM(nn.Module):
 
     groups: tuple[int, ...] = ()
     place = 0, 0
-    """How many hidden units come before and after those whose weights are here: see `anabranch.models.parallel.rbm`."""
+    """Number of hidden units that other ranks hold before and after this rank's shard, under tensor parallelism."""
 
-    def complete(self, x: Tensor) -> Tensor:
-        """The input of the visible units from all hidden ones, where `x` [batch, visible] is that from those here."""
+    def reduce_visible_input(self, x: Tensor) -> Tensor:
+        """Sum the input `x` [batch, visible] to the visible units over all ranks that hold hidden units.
+
+        An unsharded RBM holds all hidden units, so it returns `x` unchanged.
+        """
         return x
+
+    def complete(self, x: Tensor) -> Tensor:  # deprecated
+        """Call `reduce_visible_input`, of which this method is a deprecated alias."""
+        return self.reduce_visible_input(x)
 
     @property
     def visible(self) -> int:
@@ -140,48 +169,61 @@ class RBM(nn.Module):
 
     @property
     def gaussian(self) -> bool:
-        """Whether the visible units are."""
+        """Whether the visible units are Gaussian, with fixed or learned variance."""
         return self.units.endswith("gaussian")
 
     @property
     def variance(self) -> Tensor:
-        """σ² [visible]; 1 unless it is learnt."""
-        learnt = self.units == "learnt-gaussian"
-        return LEAST_VARIANCE + self.log_variance.exp() if learnt else torch.ones_like(self.visible_bias)
+        """Variance σ² of each visible unit, [visible]. It is 1 unless `units` is "learnt-gaussian"."""
+        learned = self.units == "learnt-gaussian"
+        return LEAST_VARIANCE + self.log_variance.exp() if learned else torch.ones_like(self.visible_bias)
 
     @property
     def bias_field(self) -> Tensor:
-        """The field [visible] where all hidden units are off."""
+        """Input to the visible units when all hidden units are off: `visible_bias / variance`, [visible]."""
         return self.visible_bias / self.variance if self.units == "learnt-gaussian" else self.visible_bias
 
     def field(self, h: Tensor) -> Tensor:
-        """On the visible units: [batch, hidden] to [batch, visible]."""
+        """Return the total input ("field") [batch, visible] to the visible units, given hidden states `h`."""
         return F.linear(h, self.weight.t(), self.bias_field)
 
-    def field_for(self, mean: Tensor, least: float = 0.001) -> Tensor:
-        """In which the visible units have this `mean` [visible], but no probability below the `least`."""
+    def field_from_mean(self, mean: Tensor, min_probability: float = 0.001) -> Tensor:
+        """Return the total input ("field") [visible] that gives the visible units the expected values `mean`.
+
+        Probabilities are clamped to at least `min_probability`, which keeps the result finite.
+        """
         if self.gaussian:
             return mean / self.variance
-        odds = mean.logit(least)
-        return torch.where(self._potts.alone, odds, mean.clamp(min=least).log()) if self.groups else odds
+        odds = mean.logit(min_probability)
+        return torch.where(self._potts.alone, odds, mean.clamp(min=min_probability).log()) if self.groups else odds
 
-    def mean_in(self, field: Tensor) -> Tensor:
-        """Of the visible units in a `field` [batch, visible]."""
+    def field_for(self, mean: Tensor, least: float = 0.001) -> Tensor:  # deprecated
+        """Call `field_from_mean`, of which this method is a deprecated alias."""
+        return self.field_from_mean(mean, least)
+
+    def mean_from_field(self, field: Tensor) -> Tensor:
+        """Return the expected values of the visible units, given their total input `field` [batch, visible]."""
         if self.groups:
             return self._potts.flat(self._potts.padded(field).softmax(2))
         return field * self.variance if self.gaussian else torch.sigmoid(field)
 
-    def drawn_in(self, field: Tensor, generator: torch.Generator) -> Tensor:
-        """Their states, likewise."""
+    def sample_from_field(self, field: Tensor, generator: torch.Generator) -> Tensor:
+        """Sample the visible units, given their total input `field` [batch, visible]."""
         if self.groups:
             return self._potts.drawn(field, generator)
-        mean = self.mean_in(field)
+        mean = self.mean_from_field(field)
         if self.gaussian:
             return mean + torch.empty_like(mean).normal_(generator=generator) * self.variance.sqrt()
         return bernoulli(mean, generator)
 
+    mean_in = mean_from_field  # deprecated
+    drawn_in = sample_from_field  # deprecated
+
     def log_normaliser(self, field: Tensor) -> Tensor:
-        """Log Σ_v exp(-`visible_energy`(v) + (field - `bias_field`) · v), or that integral: [batch]."""
+        """Return the log normalizing constant [batch] of the visible units, given their total input `field`.
+
+        This is log Σ_v exp(-`visible_energy`(v) + (field - `bias_field`) · v), with an integral for Gaussian units.
+        """
         if self.groups:
             return self._potts.padded(field).logsumexp(2).sum(1)
         if self.gaussian:
@@ -190,7 +232,7 @@ class RBM(nn.Module):
         return F.softplus(field).sum(1)
 
     def visible_energy(self, v: Tensor) -> Tensor:
-        """E(v, 0): [batch, visible] to [batch]."""
+        """Return the energy E(v, 0) [batch] of the visible states `v` [batch, visible] with all hidden units off."""
         if self.gaussian:
             return 0.5 * ((v - self.visible_bias).square() / self.variance).sum(dim=1)
         return -F.linear(v, self.visible_bias)
@@ -200,65 +242,69 @@ class RBM(nn.Module):
         return potts_groups(self.groups, self.weight.device)
 
     def forward(self, v: Tensor, shift: Tensor | None = None) -> Tensor:
-        """p(h = 1 | v): [batch, visible] to [batch, hidden].
+        """Return the hidden probabilities p(h = 1 | v), [batch, hidden].
 
-        `shift` [batch, hidden] is added to the biases of the hidden units: what units beside `v` that are clamped to
-        their states give them.
+        Args:
+            v: Visible states [batch, visible].
+            shift: Extra input [batch, hidden] that is added to the hidden biases, for example from clamped label units.
         """
         activation = F.linear(v, self.weight, self.hidden_bias)
         return torch.sigmoid(activation if shift is None else activation + shift)
 
     def visible_mean(self, h: Tensor) -> Tensor:
-        """E[v | h]: [batch, hidden] to [batch, visible]. A probability for Bernoulli units."""
-        return self.mean_in(self.field(h))
+        """Return E[v | h], [batch, visible], for `h` [batch, hidden]. For Bernoulli units these are probabilities."""
+        return self.mean_from_field(self.field(h))
 
     def sample_hidden(self, v: Tensor, generator: torch.Generator, shift: Tensor | None = None) -> Tensor:
-        """Binary hidden states drawn from p(h | v), with `shift` as in `forward`."""
+        """Sample binary hidden states from p(h | v). The optional `shift` is added to the hidden biases."""
         return bernoulli(self(v, shift), generator)
 
     def sample_visible(self, h: Tensor, generator: torch.Generator) -> Tensor:
-        """Visible states drawn from p(v | h)."""
-        return self.drawn_in(self.field(h), generator)
+        """Sample visible states [batch, visible] from p(v | h)."""
+        return self.sample_from_field(self.field(h), generator)
 
     def free_energy(self, v: Tensor) -> Tensor:
-        """F(v) = -log Σ_h exp(-E(v, h)): [batch, visible] to [batch]."""
+        """Return the free energy F(v) = -log Σ_h exp(-E(v, h)) of each row of `v` [batch, visible]."""
         return self.visible_energy(v) - F.softplus(F.linear(v, self.weight, self.hidden_bias)).sum(dim=1)
 
     def reconstruction_error(self, v: Tensor) -> Tensor:
-        """Squared error of one mean-field pass down and up again, summed over units: [batch, visible] to [batch]."""
+        """Return the squared error [batch] of a mean-field reconstruction of `v`, summed over the visible units."""
         return (v - self.visible_mean(self(v))).square().sum(dim=1)
 
     def pseudo_likelihood(self, v: Tensor, generator: torch.Generator) -> Tensor:
-        """Estimate of log PL(v) from one random unit per pattern: [batch, visible] binary to [batch].
+        """Estimate the log pseudo-likelihood of each binary row of `v` [batch, visible] by flipping one random unit.
 
         Raises:
-            UsageError: as `pseudo_likelihood_at`.
+            UsageError: The visible units are not Bernoulli units.
         """
         return self.pseudo_likelihood_at(v, torch.randint(self.visible, (len(v),), generator=generator))
 
     def pseudo_likelihood_at(self, v: Tensor, unit: Tensor) -> Tensor:
-        """The same from these units [batch] int64, one per pattern.
+        """Estimate the log pseudo-likelihood of each binary row of `v` by flipping the unit given in `unit` [batch].
 
-        visible · log σ(F(v with unit i flipped) - F(v)), unbiased over i (as in scikit-learn's `score_samples`).
+        The estimate is visible · log σ(F(v with unit i flipped) - F(v)), as in scikit-learn's `score_samples`. It is
+        unbiased if the int64 index i is chosen uniformly.
 
         Raises:
-            UsageError: the visible units are Gaussian, where a unit cannot be flipped.
+            UsageError: The visible units are not Bernoulli units, so they cannot be flipped.
         """
         if self.units != "bernoulli":
-            raise UsageError("pseudo-likelihood is for Bernoulli visible units: use the free energy for Gaussian ones.")
+            raise UsageError(
+                f"Pseudo-likelihood requires Bernoulli visible units, not {self.units!r}. Use the free energy instead."
+            )
         flipped = v.clone()
         rows = torch.arange(len(v))
         flipped[rows, unit] = 1 - flipped[rows, unit]
         return self.visible * F.logsigmoid(self.free_energy(flipped) - self.free_energy(v))
 
     def sample(self, count: int, *, steps: int, generator: torch.Generator, start: Tensor | None = None) -> Tensor:
-        """Visible states [count, visible] after `steps` full steps of block Gibbs sampling.
+        """Return visible states [count, visible] after `steps` full steps of block Gibbs sampling.
 
         Args:
-            count: number of independent chains.
-            steps: full steps (hidden, then visible) of each chain.
-            generator: source of all randomness.
-            start: visible states [count, visible] to start from; `random_visible` by default.
+            count: Number of independent chains.
+            steps: Number of full steps (hidden, then visible) in each chain.
+            generator: RNG for the sampling.
+            start: Initial visible states [count, visible]. Default: the result of `random_visible`.
         """
         v = self.random_visible(count, generator) if start is None else start
         for _ in range(steps):
@@ -266,13 +312,13 @@ class RBM(nn.Module):
         return v
 
     def random_visible(self, count: int, generator: torch.Generator) -> Tensor:
-        """Visible states [count, visible] that know nothing of the weights: fair coins, or unit normals."""
+        """Sample visible states [count, visible] independently of the weights: uniform, or zero-mean Gaussian."""
         v = torch.empty(count, self.visible, dtype=self.weight.dtype)
         if self.units == "bernoulli":
             return v.bernoulli_(0.5, generator=generator)
-        return self.drawn_in(v.zero_(), generator)
+        return self.sample_from_field(v.zero_(), generator)
 
 
 def bernoulli(probability: Tensor, generator: torch.Generator) -> Tensor:
-    """Binary states of the same dtype. A uniform draw and a comparison cost a quarter of `torch.bernoulli`."""
+    """Sample 0/1 values in the dtype of `probability`, in a quarter of the time that `torch.bernoulli` takes."""
     return (torch.empty_like(probability).uniform_(generator=generator) < probability).to(probability.dtype)

@@ -1,6 +1,6 @@
-"""The state of a module as named tensors, for checkpoints, model files and other ranks.
+"""Conversion of a module's state to and from named tensors, for checkpoints, model files and transfer between ranks.
 
-Nothing here holds on to a buffer: a module may reassign, resize or create its buffers in any forward pass.
+Buffers are looked up on every use, because a module may reassign, resize or create them in any forward pass.
 """
 
 import copy
@@ -15,16 +15,16 @@ from anabranch.errors import UsageError
 from anabranch.models import extra_state
 from anabranch.models.flat import FlatParameters
 
-# Stored names: a buffer's or parameter's name, and one of these suffixes.
+# A stored tensor has the name of its buffer or parameter, optionally followed by one of these suffixes.
 ENCODED = ":json"
 _NON_PERSISTENT = ":non-persistent"
-FROZEN = ":frozen"  # trained at first
+FROZEN = ":frozen"  # The parameter was trainable at the start and was frozen later.
 _UNTRAINED = ":untrained"
 _EXTRA_STATE = "_extra_state"
 
 
 def state_tensors(module: nn.Module) -> dict[str, Tensor]:
-    """Return `module.state_dict()` with the entries that are not dense tensors encoded, as safetensors needs it."""
+    """Return `module.state_dict()` for safetensors, with every entry that is not a dense tensor encoded as one."""
     return dict(_as_tensor(name, value) for name, value in module.state_dict().items())
 
 
@@ -52,13 +52,13 @@ def load_state_tensors(module: nn.Module, tensors: Mapping[str, Tensor]) -> None
             state[name] = tensor.to(device, copy=True)
         else:
             state[name] = tensor
-            if path in owners and _lacks_room(owners[path], attribute, tensor):
+            if path in owners and _needs_new_buffer(owners[path], attribute, tensor):
                 _assign_buffer(owners[path], attribute, tensor.to(device, copy=True), persistent=True)
     module.load_state_dict(state)
 
 
 def is_not_a_parameter(module: nn.Module, name: str) -> bool:
-    """Return whether `name` in `state_tensors` can be a buffer or extra state of one of `module`'s parts."""
+    """Return whether the state dict key `name` can refer to a buffer or extra state of `module` or a submodule."""
     path, _, attribute = name.rpartition(".")
     owner = dict(module.named_modules(remove_duplicate=False)).get(path)
     if owner is None:
@@ -67,14 +67,14 @@ def is_not_a_parameter(module: nn.Module, name: str) -> bool:
 
 
 class ModuleState:
-    """Everything that training changes in a module, apart from its flat weights.
+    """State of a module that changes during training but is not part of its flat weight tensor.
 
-    These are all dense buffers, extra state, and frozen parameters that were either trained at first or are changed
-    by the module itself, such as a moving average.
+    The state consists of all dense buffers, extra state, and frozen parameters that were either trainable at the start
+    or are changed by the module itself, such as a moving average.
 
     Args:
-        module: The module.
-        flats: Its flat weights, if it is being trained.
+        module: Module whose state is tracked.
+        flats: Flat weights of the module, if it is being trained.
         all_frozen: Whether to include the frozen parameters that have not changed.
     """
 
@@ -101,7 +101,7 @@ class ModuleState:
 
     @torch.no_grad()
     def load(self, tensors: Mapping[str, Tensor]) -> None:
-        """Restore what `tensors` has returned, possibly on another rank."""
+        """Restore the module's state from the result of `ModuleState.tensors`, which may come from another rank."""
         self.load_buffers(tensors)
         device = _device_of(self.module)
         for prefix, owner in _owners(self.module):
@@ -115,7 +115,7 @@ class ModuleState:
             if self._trained.get(id(parameter)):
                 parameter.requires_grad_(name + FROZEN not in tensors)
         for flat in self._flats:
-            flat.pull()  # frozen parameters leave the flat tensor before they are written to
+            flat.pull()  # Detach frozen parameters from the flat tensor before writing to them.
         for name, parameter in parameters.items():
             if (values := tensors.get(name + FROZEN, tensors.get(name + _UNTRAINED))) is not None:
                 parameter.copy_(values)
@@ -139,8 +139,8 @@ class ModuleState:
             persistent = name + _NON_PERSISTENT not in tensors and attribute not in owner._non_persistent_buffers_set
             if buffer is None or not _equal(buffer, tensor):
                 if buffer is not None and not persistent and buffer.numel() > tensor.numel():
-                    continue  # a cache that has grown: the module may remember its length
-                if buffer is not None and _same_kind(buffer, tensor) and _is_writable(buffer, restored):
+                    continue  # Do not shrink a cache that has grown, because the module may remember its length.
+                if buffer is not None and _same_shape_and_dtype(buffer, tensor) and _is_writable(buffer, restored):
                     buffer.copy_(tensor)
                 else:
                     buffer = tensor.detach().to(device, copy=True)
@@ -152,12 +152,12 @@ class ModuleState:
         for name, parameter in self.module.named_parameters():
             if parameter.requires_grad and id(parameter) not in self._trained:
                 raise UsageError(
-                    f"parameter {name} was unfrozen, added or replaced during training, so it would not be trained. "
-                    "Only parameters that require a gradient at the start are: train in stages, one call for each."
+                    f"Parameter {name} was unfrozen, added or replaced during training, so it would not be trained. "
+                    "Make it trainable from the start, or train in stages with one call per stage."
                 )
 
     def _frozen_parameters(self) -> list[tuple[str, nn.Parameter]]:
-        """List the parameters without a gradient, except for flat weights that never had one, as in an RBM."""
+        """List the frozen parameters, except for flat weights that never required a gradient, as in an RBM."""
         named = self.module.named_parameters()
         return [(name, p) for name, p in named if not p.requires_grad and self._trained.get(id(p), True)]
 
@@ -168,7 +168,10 @@ class ModuleState:
 
 
 class CurrentBuffers(Sequence[Tensor]):
-    """A module's buffers, looked up on each access. Their sizes are fixed, as the messages that carry them need."""
+    """Sequence of a module's dense buffers, which are looked up again on each access.
+
+    Messages between ranks need fixed sizes. If a buffer's shape or dtype has changed, the initial buffer is returned.
+    """
 
     def __init__(self, module: nn.Module) -> None:
         self._module = module
@@ -182,15 +185,15 @@ class CurrentBuffers(Sequence[Tensor]):
             return list(self)[index]
         name, initial = self._initial[index]
         current: Tensor | None = self._module.get_buffer(name)
-        if current is None or not _same_kind(current, initial):
+        if current is None or not _same_shape_and_dtype(current, initial):
             return initial
         return current.detach() if current.requires_grad else current
 
 
 def unfreeze_trained(module: nn.Module, checkpoint: Container[str], prefix: str) -> None:
-    """Unfreeze the parameters that the run of `checkpoint` froze midway, so that the flat weights keep their layout.
+    """Unfreeze the parameters that were frozen midway through a checkpointed run, to keep the flat weights' layout.
 
-    `checkpoint` holds the names from `ModuleState.tensors` with `prefix`. Loading them freezes the parameters again.
+    `checkpoint` holds the names from `ModuleState.tensors` with `prefix`. Loading it freezes the parameters again.
     """
     for name, parameter in module.named_parameters():
         if prefix + name + FROZEN in checkpoint:
@@ -198,31 +201,32 @@ def unfreeze_trained(module: nn.Module, checkpoint: Container[str], prefix: str)
 
 
 class Structure:
-    """The present attributes of a module's parts: which buffers they hold, their extra state, modes and counters."""
+    """Snapshot of the attributes, buffer objects, extra state and training modes of a module and its submodules."""
 
     def __init__(self, module: nn.Module) -> None:
         self._module = module
         self._parts = [
-            (part, dict(vars(part)), dict(part._buffers.items()), part.training) for part in module.modules()
+            (submodule, dict(vars(submodule)), dict(submodule._buffers.items()), submodule.training)
+            for submodule in module.modules()
         ]
         self._extras = [(x, copy.deepcopy(x.get_extra_state())) for x in module.modules() if _has_extra_state(x)]
         self._parameters = [(parameter, parameter.requires_grad) for parameter in module.parameters()]
 
     def restore(self) -> None:
-        """Put them back. The values of parameters and buffers are not restored."""
-        built = {id(p) for p, _ in self._parameters} != {id(p) for p in self._module.parameters()}
-        for part, attributes, buffers, training in self._parts:
-            part.training = training
-            if built:  # a module that has created its layers in a forward pass must not do so again
+        """Restore the snapshot. The values inside parameters and buffers are not restored."""
+        has_new_parameters = {id(p) for p, _ in self._parameters} != {id(p) for p in self._module.parameters()}
+        for submodule, attributes, buffers, training in self._parts:
+            submodule.training = training
+            if has_new_parameters:  # A module that created its layers in a forward pass must not create them again.
                 continue
-            vars(part).clear()
-            vars(part).update(attributes)
-            for name in dict(part._buffers.items()).keys() - buffers.keys():
-                del part._buffers[name]
+            vars(submodule).clear()
+            vars(submodule).update(attributes)
+            for name in dict(submodule._buffers.items()).keys() - buffers.keys():
+                del submodule._buffers[name]
             for name, buffer in buffers.items():
-                part._buffers[name] = buffer
-        for part, state in self._extras:
-            part.set_extra_state(copy.deepcopy(state))
+                submodule._buffers[name] = buffer
+        for submodule, state in self._extras:
+            submodule.set_extra_state(copy.deepcopy(state))
         for parameter, requires_grad in self._parameters:
             if parameter.requires_grad != requires_grad:
                 parameter.requires_grad = requires_grad
@@ -230,7 +234,7 @@ class Structure:
 
 @contextmanager
 def preserving(module: nn.Module) -> Iterator[None]:
-    """Undo all that happens to `module` within the context."""
+    """Restore the parameters, buffers and attributes of `module` when the context exits."""
     structure = Structure(module)
     tensors = [(x, x.data, x.detach().clone()) for x in (*module.parameters(), *module.buffers()) if is_dense(x)]
     try:
@@ -269,7 +273,7 @@ def _device_of(module: nn.Module) -> torch.device:
     return next((p.device for p in module.parameters()), torch.device("cpu"))
 
 
-def _lacks_room(owner: nn.Module, name: str, tensor: Tensor) -> bool:
+def _needs_new_buffer(owner: nn.Module, name: str, tensor: Tensor) -> bool:
     """Return whether `name` is a buffer that is missing or has another shape than `tensor`."""
     if name in owner._buffers:
         return (buffer := owner._buffers[name]) is None or buffer.shape != tensor.shape
@@ -289,13 +293,13 @@ def _is_writable(buffer: Tensor, restored: set[int]) -> bool:
     return not (buffer.requires_grad or expanded or id(buffer) in restored)
 
 
-def _same_kind(a: Tensor, b: Tensor) -> bool:
+def _same_shape_and_dtype(a: Tensor, b: Tensor) -> bool:
     return (a.shape, a.dtype) == (b.shape, b.dtype)
 
 
 def _equal(a: object, b: Tensor) -> bool:
-    """Return whether `a` is a tensor with the same bits as `b`."""
-    if not (isinstance(a, Tensor) and _same_kind(a, b)):
+    """Return whether `a` is a tensor that is bitwise identical to `b`."""
+    if not (isinstance(a, Tensor) and _same_shape_and_dtype(a, b)):
         return False
     return a is b or a.is_meta or torch.equal(_bytes(a), _bytes(b).to(a.device))
 
@@ -305,7 +309,7 @@ def fingerprint(tensor: Tensor) -> Tensor:
     content = _bytes(tensor)
     aligned = len(content) and not (len(content) % 4 or content.storage_offset() % 4)
     words = content.view(torch.int32) if aligned else content.int()
-    return torch.stack([words.sum(), words.square().sum()])  # updates that cancel in one sum do not in the other
+    return torch.stack([words.sum(), words.square().sum()])  # Changes that cancel in one sum show in the other.
 
 
 def _bytes(tensor: Tensor) -> Tensor:

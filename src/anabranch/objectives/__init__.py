@@ -1,7 +1,7 @@
-"""Losses and gradients, metrics and likelihoods."""
+"""Training objectives (losses with their gradients), metrics and likelihood estimates."""
 
 from anabranch.objectives.backprop import BackPropagation, Loss
-from anabranch.objectives.base import Objective, Precision, Ready
+from anabranch.objectives.base import GradientReadyCallback, Objective, Precision
 from anabranch.objectives.contrastive import ContrastiveDivergence
 from anabranch.objectives.denoising import DenoisingAutoencoder
 from anabranch.objectives.feedforward import SigmoidBackPropagation
@@ -11,11 +11,14 @@ from anabranch.objectives.plain import PlainContrastiveDivergence
 from anabranch.objectives.warm import warm_up
 from anabranch.objectives.wrapped import Accumulated, Penalised, Wrapped, check_penalty
 
+Ready = GradientReadyCallback  # deprecated
+
 __all__ = [
     "Accumulated",
     "BackPropagation",
     "ContrastiveDivergence",
     "DenoisingAutoencoder",
+    "GradientReadyCallback",
     "Loss",
     "MaximumLikelihood",
     "Objective",
@@ -23,7 +26,7 @@ __all__ = [
     "Penalised",
     "PlainContrastiveDivergence",
     "Precision",
-    "Ready",
+    "Ready",  # deprecated
     "SigmoidBackPropagation",
     "Wrapped",
     "back_propagation",

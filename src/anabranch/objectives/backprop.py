@@ -1,4 +1,4 @@
-"""Back-propagation (Rumelhart, Hinton & Williams 1986) with any loss, as a gradient on flat weights."""
+"""Backpropagation (Rumelhart, Hinton & Williams 1986) with autograd, for any module and loss."""
 
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
@@ -23,28 +23,43 @@ from anabranch.optim import FlatOptimizer, Shapes
 from anabranch.types import Batch
 
 Loss = Callable[[Tensor, Tensor], Tensor]
-"""(output [batch, …], targets [batch, …]) to the mean loss over the batch, []."""
+"""Function that maps outputs [batch, …] and targets [batch, …] to a scalar loss, averaged over the batch."""
 
-_LOSS = "loss:"  # prefix of the state of the loss
-_STANDARD = ("torch.nn.modules.", "anabranch.models.")
+_LOSS_PREFIX = "loss:"  # Prefix of the state entries that belong to the loss module.
+_STANDARD_PACKAGES = ("torch.nn.modules.", "anabranch.models.")
 
 
 class BackPropagation(Objective):
-    """The mean `loss` of `module` over a batch, differentiated by torch.
+    """Objective that computes the mean `loss` of `module` on a batch and differentiates it with autograd.
 
-    Noise inside the module (dropout) comes from torch's global generators; they are exchanged for this objective's own
-    state around each gradient, so that replicas in one process do not draw from each other's stream.
+    Dropout and similar layers draw from torch's global RNGs. The objective swaps in its own RNG state around each
+    gradient computation, so that replicas in one process do not affect each other.
 
-    Gradients are taken in training mode: a module in evaluation mode is put into it, with all its parts. Of one that is
-    in training mode, parts that were put into evaluation mode (a frozen batch normalization) stay there.
+    Gradients are computed in training mode. If the module is in evaluation mode, `train()` is called on it. If it is
+    already in training mode, submodules in evaluation mode, such as a frozen batch norm, stay in evaluation mode.
 
     Args:
-        module: its parameters are trained in place, but for those that require no gradient. Buffers (running
-            statistics) stay local to the rank within an epoch.
-        loss: cross-entropy on logits by default.
-        precision: bf16-mixed runs the module under autocast.
-        seed: of the noise until the first `start_epoch`.
-        through: what computes the module's outputs faster than the module, if anything does.
+        module: Model whose parameters are trained in place, unless they do not require a gradient. Its buffers, such
+            as running statistics, stay local to the rank within an epoch.
+        loss: Loss function of the outputs and targets. Default: cross-entropy on logits.
+        precision: "bf16-mixed" runs the module under autocast.
+        seed: Seed of the module's random numbers until the first `start_epoch`.
+        forward: Optional faster implementation of the module's forward pass.
+        through: Former name of `forward`, deprecated.
+
+    Example:
+        >>> import torch
+        >>> from anabranch import Batch, Rule
+        >>> from anabranch.objectives import BackPropagation
+        >>> objective = BackPropagation(torch.nn.Linear(2, 2))
+        >>> batch = Batch(torch.eye(2), torch.tensor([0, 1]))
+        >>> loss, gradient = objective.gradient(batch)
+        >>> gradient.shape  # 4 weights and 2 biases
+        torch.Size([6])
+        >>> optimizer = Rule(learning_rate=0.1).build(objective.weights)
+        >>> losses = [objective.descend(batch, optimizer) for _ in range(10)]
+        >>> losses[-1] < loss
+        True
     """
 
     def __init__(
@@ -54,9 +69,10 @@ class BackPropagation(Objective):
         loss: Loss = F.cross_entropy,
         precision: Precision = "float32",
         seed: int = 0,
-        through: Callable[[Tensor], Tensor] | None = None,
+        forward: Callable[[Tensor], Tensor] | None = None,
+        through: Callable[[Tensor], Tensor] | None = None,  # deprecated
     ) -> None:
-        self._through = through
+        self._through = through if forward is None else forward  # deprecated
         self._module, self._loss, self._precision = module, loss, precision
         self._flat = FlatParameters(trained_parameters(module))
         self._weights, self._parameters = self._flat.weights, self._flat.parameters
@@ -64,30 +80,30 @@ class BackPropagation(Objective):
         self._gradient = torch.zeros_like(self._weights)
         self._parts = views(self._gradient, self._parameters)
         self._ends = list(accumulate(part.numel() for part in self._parts))
-        # A loss may have buffers, such as a running center. One with trained parameters is part of the module.
+        # A loss may have buffers, such as a running center. A loss with trained parameters is part of the module.
         separate = isinstance(loss, nn.Module) and all(part is not loss for part in module.modules())
         self._loss_state = ModuleState(cast(nn.Module, loss)) if separate else None
         self._unused: list[int] = []
-        # Stacks of standard layers use all their parameters. That spares the ranks a message in every step.
-        self._uses_all = all(type(part).__module__.startswith(_STANDARD) for part in module.modules())
+        # Stacks of standard layers use all their parameters, so ranks need not exchange the unused ones in each step.
+        self._uses_all = all(type(part).__module__.startswith(_STANDARD_PACKAGES) for part in module.modules())
         self._noise = ModuleNoise(self._weights.device, seed)
         self._factors: LinearFactors | None = None
 
     @property
     def weights(self) -> Tensor:
-        """[P], in the order of `module.parameters()`, without the frozen ones."""
+        """Flat tensor [P] of the trained parameters, in the order of `module.parameters()`."""
         return self._weights
 
     def shapes(self) -> Shapes:
-        """Of the parameters that are trained."""
+        """Return the shapes of the trained parameters, in order."""
         return [parameter.shape for parameter in self._parameters]
 
     def start_epoch(self, seed: int) -> None:
-        """Seed the module's noise of the coming epoch."""
+        """Seed the module's random numbers for the next epoch."""
         self._noise.seed(seed)
 
     def streams(self) -> Sequence[Stream]:
-        """The module's."""
+        """Return the RNGs that the module draws from, for checkpointing."""
         return self._noise.streams()
 
     def buffers(self) -> Sequence[Tensor]:
@@ -97,24 +113,24 @@ class BackPropagation(Objective):
     def state(self) -> dict[str, Tensor]:
         """Return the module's buffers, its extra state, and the parameters that were frozen during training."""
         of_loss = self._loss_state.tensors() if self._loss_state else {}
-        return self._state.tensors() | {_LOSS + name: tensor for name, tensor in of_loss.items()}
+        return self._state.tensors() | {_LOSS_PREFIX + name: tensor for name, tensor in of_loss.items()}
 
     def load_state(self, tensors: Mapping[str, Tensor]) -> None:
-        """Restore a copy of `state`."""
-        self._state.load({name: tensor for name, tensor in tensors.items() if not name.startswith(_LOSS)})
+        """Restore the state of the module and the loss from tensors that `state` returned earlier."""
+        self._state.load({name: tensor for name, tensor in tensors.items() if not name.startswith(_LOSS_PREFIX)})
         if self._loss_state:
             self._loss_state.load(
-                {name.removeprefix(_LOSS): x for name, x in tensors.items() if name.startswith(_LOSS)}
+                {name.removeprefix(_LOSS_PREFIX): x for name, x in tensors.items() if name.startswith(_LOSS_PREFIX)}
             )
 
     def share_state(self, comm: Communicator, examples: int | None = None, *, pool: bool = False) -> None:
-        """See `Objective.share_state`."""
+        """Synchronize the buffers and other state of the module and the loss across ranks. Collective."""
         share_state(comm, self._state, examples, pool=pool)
         if self._loss_state:
             share_state(comm, self._loss_state, examples, pool=pool)
 
     def adopt_changes(self) -> bool:
-        """See `Objective.adopt_changes`.
+        """Pick up external changes to the parameters, and return whether any parameter was frozen or unfrozen.
 
         Raises:
             UsageError: A parameter requires a gradient but is not among the weights.
@@ -125,52 +141,52 @@ class BackPropagation(Objective):
         return frozen != self._flat.frozen
 
     def unused(self) -> Sequence[int] | None:
-        """See `Objective.unused`."""
+        """Return the indices of the parameters that received no gradient, or None if the model always uses all."""
         return None if self._uses_all else self._unused
 
     def gradient(self, batch: Batch) -> tuple[float, Tensor]:
-        """Mean loss over the batch, and its gradient [P].
+        """Return the mean loss over the batch and its gradient [P].
 
         Raises:
-            UsageError: the batch has no labels.
+            UsageError: The batch has no labels.
         """
         loss = self._differentiate(batch)
-        self._gather()
+        self._flatten_gradients()
         return loss, self._gradient
 
     def gradient_in_parts(self, batch: Batch, ready: Ready) -> tuple[float, Tensor]:
-        """As `gradient`, parameter by parameter, as torch finds them."""
-        if self._flat.aliases:  # their gradients are added to those of other parameters
+        """Return the loss and gradient, calling `ready` for each parameter as soon as autograd has its gradient."""
+        if self._flat.aliases:  # The gradients of tied parameters are final only after they have been summed.
             return Objective.gradient_in_parts(self, batch, ready)
-        left = dict(enumerate(self._parameters))
+        pending = dict(enumerate(self._parameters))
 
-        def take(number: int, parameter: Tensor) -> None:
-            del left[number]
-            gradient, part = _dense(parameter.grad), self._parts[number]
+        def report_gradient(index: int, parameter: Tensor) -> None:
+            del pending[index]
+            gradient, part = _to_dense(parameter.grad), self._parts[index]
             if gradient is None:
                 part.zero_()
             else:
                 part.copy_(gradient)
-            ready(self._gradient, self._ends[number] - part.numel(), self._ends[number])
+            ready(self._gradient, self._ends[index] - part.numel(), self._ends[index])
 
         hooks = [
-            one.register_post_accumulate_grad_hook(partial(take, number))  # type: ignore[no-untyped-call]
-            for number, one in left.items()
-            if one.requires_grad
+            leaf.register_post_accumulate_grad_hook(partial(report_gradient, index))  # type: ignore[no-untyped-call]
+            for index, leaf in pending.items()
+            if leaf.requires_grad
         ]
         try:
             loss = self._differentiate(batch)
         finally:
             for hook in hooks:
                 hook.remove()
-        for place, parameter in reversed(list(left.items())):  # on which the loss does not depend
-            take(place, parameter)
+        for unused_index, parameter in reversed(list(pending.items())):  # The loss does not depend on these parameters.
+            report_gradient(unused_index, parameter)
         for parameter, part in zip(self._parameters, self._parts, strict=True):
             parameter.grad = part
         return loss, self._gradient
 
     def gradient_and_factors(self, batch: Batch) -> tuple[float, Tensor, Sequence[SufficientFactors]]:
-        """As `gradient`, with the errors and activations of linear layers."""
+        """Return the loss, the gradient, and the output gradients and inputs of each linear layer."""
         if self._factors is None:
             self._factors = LinearFactors(self._module)
         with self._factors.collecting():
@@ -178,64 +194,71 @@ class BackPropagation(Objective):
         return loss, gradient, self._factors.of(gradient)
 
     def descend(self, batch: Batch, optimizer: FlatOptimizer, *, again: bool = False) -> float:  # noqa: ARG002
-        """As `Objective.descend`, to the same bits, without bringing gradients together where nothing needs that."""
+        """Take one optimizer step on `batch` and return the loss.
+
+        If possible, the optimizer reads each parameter's gradient directly, which saves copying them into one tensor.
+        The result is bitwise identical either way.
+        """
         loss = self._differentiate(batch)
-        found = [gradient for gradient in self._found() if gradient is not None]
-        if self._unused or self._flat.aliases or not optimizer.step_in_parts(self._flat.parts, found):
-            self._gather()
+        gradients = [gradient for gradient in self._dense_gradients() if gradient is not None]
+        if self._unused or self._flat.aliases or not optimizer.step_in_parts(self._flat.parts, gradients):
+            self._flatten_gradients()
             optimizer.step(self._gradient, self._unused)
         return loss
 
     def part(self) -> Part:
-        """All of the module."""
+        """Return the whole module as a single group of layers, for strategies that train such groups separately."""
         return Layers(self, self._module)
 
     def differentiate(self, outputs: Callable[[], Tensor], cost: Cost | None, y: Tensor | None) -> tuple[float, Tensor]:
-        """What `outputs` cost, by the loss where no other `cost` is given, and its gradient [P]."""
-        value = self._back(outputs, cost or partial(self._loss_of, y))
-        self._gather()
+        """Call `outputs()` to run a forward pass, and return the loss of the result and its gradient [P].
+
+        The loss is `cost(result)` or, if `cost` is None, the objective's loss with the targets `y`.
+        """
+        value = self._backward(outputs, cost or partial(self._compute_loss, y))
+        self._flatten_gradients()
         return value, self._gradient
 
     def _differentiate(self, batch: Batch) -> float:
-        """The mean loss; its gradient is left with the parameters."""
+        """Run the forward and backward pass, leave the gradients in `.grad`, and return the mean loss."""
         if not self._module.training:
             self._module.train()
-        through = partial(batch.through, self._module) if self._through is None else partial(self._through, batch.x)
-        return self._back(through, partial(self._loss_of, batch.y))
+        forward = partial(batch.through, self._module) if self._through is None else partial(self._through, batch.x)
+        return self._backward(forward, partial(self._compute_loss, batch.y))
 
-    def _loss_of(self, y: Tensor | None, output: Tensor) -> Tensor:
+    def _compute_loss(self, y: Tensor | None, output: Tensor) -> Tensor:
         if y is None:
-            raise UsageError("back-propagation needs labels, but the data have none: give labels, or train a DBN only.")
+            raise UsageError("Backpropagation needs labels, but the data has none. Add labels, or only pretrain a DBN.")
         return self._loss(output, y)
 
-    def _back(self, outputs: Callable[[], Tensor], cost: Cost) -> float:
-        """The cost; its gradient is left with the parameters."""
+    def _backward(self, outputs: Callable[[], Tensor], cost: Cost) -> float:
+        """Backpropagate `cost(outputs())`, leave the gradients in `.grad`, and return the loss."""
         for parameter in self._parameters:
-            parameter.grad = None  # torch leaves a new gradient as it is, but would add it to one that is there
+            parameter.grad = None  # Otherwise autograd would add to the previous gradient.
         device = "cpu" if self.weights.is_meta else self.weights.device.type
         with torch.enable_grad(), self._noise.in_force():
             with torch.autocast(device, torch.bfloat16, enabled=self._precision == "bf16-mixed"):
                 output = outputs()
             if self._precision == "bf16-mixed":
-                output = tree_map_only(Tensor, _whole, output)
+                output = tree_map_only(Tensor, _to_float32, output)
             value = cost(output)
             torch.autograd.backward(value)
-        self._flat.pull()  # the forward pass may have replaced `.data`, or frozen a layer
+        self._flat.pull()  # The forward pass may have replaced `.data` or frozen a layer.
         self._unused = [index for index, parameter in enumerate(self._parameters) if parameter.grad is None]
         return number(value)
 
-    def _found(self) -> list[Tensor | None]:
-        """The gradient of each parameter, dense; None of one on which the loss does not depend."""
-        return [_dense(parameter.grad) for parameter in self._parameters]
+    def _dense_gradients(self) -> list[Tensor | None]:
+        """Return the dense gradient of each parameter, or None for a parameter that the loss does not depend on."""
+        return [_to_dense(parameter.grad) for parameter in self._parameters]
 
-    def _gather(self) -> None:
-        """Bring the gradients of all parameters into one tensor, and have the parameters keep these parts of it."""
-        found = self._found()
+    def _flatten_gradients(self) -> None:
+        """Copy all parameter gradients into the flat gradient, and point each `.grad` at its slice."""
+        gradients = self._dense_gradients()
         torch._foreach_copy_(
-            [part for part, new in zip(self._parts, found, strict=True) if new is not None],
-            [new for new in found if new is not None],
+            [part for part, new in zip(self._parts, gradients, strict=True) if new is not None],
+            [new for new in gradients if new is not None],
         )
-        for parameter, part, new in zip(self._parameters, self._parts, found, strict=True):
+        for parameter, part, new in zip(self._parameters, self._parts, gradients, strict=True):
             if new is None:
                 part.zero_()
             parameter.grad = part
@@ -246,26 +269,26 @@ class BackPropagation(Objective):
                 self._unused = [index for index in self._unused if index != alias.owner]
 
 
-def _dense(gradient: Tensor | None) -> Tensor | None:
-    """A gradient, whose layout torch chooses, with a place for every number."""
+def _to_dense(gradient: Tensor | None) -> Tensor | None:
+    """Convert a sparse gradient to a dense one. Dense gradients and None are returned unchanged."""
     return gradient if gradient is None or gradient.layout is torch.strided else gradient.to_dense()
 
 
-def _whole(output: Tensor) -> Tensor:
-    """One of a module's outputs as the loss is computed: in float32, whatever autocast has made of it."""
+def _to_float32(output: Tensor) -> Tensor:
+    """Cast a floating-point output to float32, so that the loss is not computed in autocast's lower precision."""
     return output.float() if output.is_floating_point() else output
 
 
 class Layers:
-    """The part that is all of an objective's own module, or of what it has of one.
+    """Layers that this rank holds, for strategies that train groups of layers separately.
 
     Args:
-        objective: whose weights, noise and precision they are.
-        module: the layers.
-        number: as of `Part`.
-        comm: likewise.
-        shapes: likewise.
-        worked: hears that so many examples went up, or, with `back`, down again.
+        objective: Objective that provides the weights, RNG state and precision.
+        module: Module that contains the layers: the whole network, or one pipeline stage.
+        number: Index of this group of layers, counted from the input.
+        comm: Communicator of the ranks that hold the groups, in order. None for a whole network.
+        shapes: Input and output shape of one example.
+        on_pass: Callback `(examples, back=...)` that is called for each forward (`back=False`) or backward pass.
     """
 
     def __init__(
@@ -275,27 +298,27 @@ class Layers:
         number: int = 0,
         comm: Communicator | None = None,
         shapes: tuple[Shape, Shape] = ((), ()),
-        worked: Callable[..., None] | None = None,
+        on_pass: Callable[..., None] | None = None,
     ) -> None:
         self.number, self.comm, self.shapes = number, comm, shapes
         self.count = comm.size if comm else 1
-        self._objective, self._module, self._worked = objective, module, worked
+        self._objective, self._module, self._on_pass = objective, module, on_pass
 
     def outputs(self, x: Tensor) -> Tensor:
         with evaluating(self._module), torch.no_grad():
-            found: Tensor = self._module(x)
-        self._tell(len(x), back=False)
-        return found
+            outputs: Tensor = self._module(x)
+        self._report_pass(len(x), back=False)
+        return outputs
 
     def gradient(self, x: Tensor, cost: Cost | None = None, y: Tensor | None = None) -> Slope:
         if not self._module.training:
             self._module.train()
         x = x.detach().requires_grad_(self.number > 0)
         value, gradient = self._objective.differentiate(partial(self._module, x), cost, y)
-        self._tell(len(x), back=False)
-        self._tell(len(x), back=True)
+        self._report_pass(len(x), back=False)
+        self._report_pass(len(x), back=True)
         return value, gradient, x.grad
 
-    def _tell(self, examples: int, *, back: bool) -> None:
-        if self._worked:
-            self._worked(examples, back=back)
+    def _report_pass(self, examples: int, *, back: bool) -> None:
+        if self._on_pass:
+            self._on_pass(examples, back=back)

@@ -1,4 +1,4 @@
-"""What a strategy sees of a model: flat weights, and the gradient of a loss on one batch."""
+"""The `Objective` protocol, through which strategies access a model: flat weights and the gradient on a batch."""
 
 from collections.abc import Callable, Mapping, Sequence
 from typing import Generic, Literal, Protocol, TypeVar, cast
@@ -13,23 +13,21 @@ from anabranch.objectives.factors import SufficientFactors
 from anabranch.optim import FlatOptimizer, Shapes, length_of_parts
 from anabranch.types import Batch
 
-# A part of a network that is trained by itself: neither outputs nor gradients of the other parts are asked for.
-
-
 Shape = tuple[int, ...]
 Cost = Callable[[Tensor], Tensor]
-"""Outputs [batch, …] to a mean over the batch, []."""
+"""Function that maps outputs [batch, …] to a scalar loss, averaged over the batch."""
 Slope = tuple[float, Tensor, Tensor | None]
+"""Loss, gradient with respect to the weights, and gradient with respect to the inputs (None for the first layers)."""
 
 
 class Part(Protocol):
-    """Some layers, one after another.
+    """Consecutive layers of a network that can be trained without the outputs or gradients of the other layers.
 
     Attributes:
-        number: of the part, from the inputs on.
-        comm: of the ranks that have the parts, in their order; None: this is all of the network.
-        count: how many parts there are.
-        shapes: of an example that it takes, and of what it gives; nothing where no other part is asked for it.
+        number: Index of this part, counted from the input.
+        count: Number of parts in the network.
+        comm: Communicator of the ranks that hold the parts, in order. None if this part is the whole network.
+        shapes: Input and output shape of one example. They are empty if this part is the whole network.
     """
 
     number: int
@@ -38,188 +36,229 @@ class Part(Protocol):
     shapes: tuple[Shape, Shape]
 
     def outputs(self, x: Tensor) -> Tensor:
-        """[batch, …], as they are when the network is used."""
+        """Return the outputs [batch, …] of these layers in evaluation mode."""
         ...
 
     def gradient(self, x: Tensor, cost: Cost | None = None, y: Tensor | None = None) -> Slope:
-        """What the outputs cost, and its gradients: to the weights [P]; to the inputs [batch, …], unless they are data.
+        """Return the loss and its gradients with respect to the weights [P] and to the inputs [batch, …].
+
+        The input gradient is None for the first part, whose inputs are data.
 
         Args:
-            x: inputs.
-            cost: of the outputs; None: the loss of the network.
-            y: the targets of that loss.
+            x: Inputs of these layers.
+            cost: Loss as a function of the outputs. Default: the network's loss, with the targets `y`.
+            y: Targets for the network's loss.
         """
         ...
 
 
 Precision = Literal["float32", "bf16-mixed", "float64", "tf32"]
-"""Of the arithmetic. bf16-mixed: bfloat16 matrix products, float32 weights, statistics and updates. tf32: float32
-whose factors a GPU rounds to 10 bits for its products."""
+"""Floating-point precision of training.
+
+"bf16-mixed" runs matmuls in bfloat16 and keeps weights, statistics and updates in float32. "tf32" is float32, except
+that a GPU rounds matmul operands to 10 mantissa bits.
+"""
 
 
-Ready = Callable[[Tensor, int, int], None]
-"""Hears that of a gradient [P] the numbers from one place to another are final."""
+GradientReadyCallback = Callable[[Tensor, int, int], None]
+"""Callback `(gradient, start, stop)` that is called when `gradient[start:stop]` has its final values."""
+Ready = GradientReadyCallback  # deprecated
 
 
 def weight_dtype(precision: Precision) -> torch.dtype:
-    """The dtype of weights and gradients, and of what a network is given, under `precision`."""
+    """Return the dtype of weights, gradients and network inputs under `precision`."""
     return torch.float64 if precision == "float64" else torch.float32
 
 
 def pattern_dtype(precision: Precision) -> torch.dtype:
-    """The dtype in which an RBM's patterns are kept under `precision`: that of the products which they go into."""
+    """Return the dtype of matmul operands under `precision`. RBM training data is stored in this dtype."""
     return torch.bfloat16 if precision == "bf16-mixed" else weight_dtype(precision)
 
 
 def check_width(batch: Batch, width: int) -> None:
-    """Refuse a batch that is not [n, width], which a copy would stretch where it has a single column."""
+    """Raise a `UsageError` unless the batch has shape [n, width]. `copy_` would silently broadcast a single column."""
     if batch.x.dim() != 2 or batch.x.shape[1] != width:
-        found = " x ".join(str(size) for size in batch.x.shape)
-        raise UsageError(f"a batch of {found} does not fit a model with {width} inputs: give it [examples, {width}].")
+        shape = " x ".join(str(size) for size in batch.x.shape)
+        raise UsageError(
+            f"A batch of shape {shape} does not fit a model with {width} inputs. Pass shape [examples, {width}]."
+        )
 
 
 def number(loss: Tensor) -> float:
-    """The value of `loss` []. On another device than the CPU it stays there, for to read it is to wait for it.
+    """Return a scalar `loss` as a float on the CPU, or as a detached tensor on other devices to avoid a device sync.
 
-    What is kept there takes the place of a float in all that is done to losses; a `Task` reads many of them at once.
+    The tensor stands in for a float in all arithmetic on losses. A `Task` later reads many of them at once.
     """
     return loss.item() if loss.device.type == "cpu" else cast(float, loss.detach())
 
 
 class Objective(Protocol):
-    """A loss over batches as a function of flat weights. It may be noisy: its noise is its own. Inherit from it."""
+    """Loss as a function of a batch and a flat weight tensor: the interface between a model and a strategy.
+
+    To write an objective, inherit from this class and implement `weights`, `gradient` and `start_epoch`. The other
+    methods have defaults. An objective that draws random numbers, for example for dropout, keeps its own RNG state.
+    In shapes, P is the total number of weights.
+    """
 
     @property
     def weights(self) -> Tensor:
-        """[P], contiguous; the model's parameters are views of it."""
+        """Contiguous tensor [P] of all trained weights. The model's parameters are views of it."""
         ...
 
     def shapes(self) -> Shapes | None:
-        """Of the parameters that `weights` holds, in their order, for rules that tell weights from biases."""
+        """Return the shapes of the parameters in `weights`, in order, or None if they are unknown.
+
+        Optimizers use the shapes to distinguish weight matrices from biases.
+        """
         return None
 
     def length(self, x: Tensor) -> Tensor:
-        """Of a vector [P] like the weights, []; where several ranks share out the network, over all of them."""
+        """Return the L2 norm of a vector `x` [P] that has the layout of `weights`.
+
+        Under model parallelism, the norm covers the shards of all ranks.
+        """
         shapes = self.shapes()
         return length_of_parts([len(x)] if shapes is None else [shape.numel() for shape in shapes], x)
 
     def gradient(self, batch: Batch) -> tuple[float, Tensor]:
-        """The mean loss over the batch, and its gradient [P]. The tensor is overwritten by the next call.
+        """Return the mean loss over the batch and its gradient [P]. The next call overwrites the gradient tensor.
 
-        On another device than the CPU the loss is a tensor [] there, which reads like a float: see `number`.
+        On devices other than the CPU, the loss may be a scalar tensor instead of a float, to avoid a device sync.
         """
         ...
 
     def gradient_in_parts(self, batch: Batch, ready: Ready) -> tuple[float, Tensor]:
-        """As `gradient`, telling `ready` of every part as soon as it is final: each number once, the last ones first.
+        """Return the loss and gradient, calling `ready(gradient, start, stop)` as each gradient slice becomes final.
 
-        It may say so of all at the end.
+        This lets a strategy overlap communication with the backward pass. Each element is reported once, and the last
+        ones come first. The default implementation reports the whole gradient at the end.
         """
         loss, gradient = self.gradient(batch)
         ready(gradient, 0, len(gradient))
         return loss, gradient
 
     def gradient_and_factors(self, batch: Batch) -> tuple[float, Tensor, Sequence[SufficientFactors]]:
-        """As `gradient`, with the factors of those weight matrices whose gradients are known as products.
+        """Return the loss, the gradient, and sufficient factors: matrix pairs whose product is a layer's gradient.
 
-        Each matrix has them once. They are overwritten by the next call, too. There may be none.
+        Each weight matrix has at most one pair, and the default implementation returns none. The next call overwrites
+        both the gradient and the factors.
         """
         return *self.gradient(batch), ()
 
-    def descend(self, batch: Batch, optimizer: FlatOptimizer, *, again: bool = False) -> float:  # noqa: ARG002 - for those who can keep something
-        """One local step, `gradient` and then `optimizer`; the loss. It may be done faster, with other roundings.
+    def descend(self, batch: Batch, optimizer: FlatOptimizer, *, again: bool = False) -> float:  # noqa: ARG002
+        """Compute the gradient on `batch`, take one optimizer step, and return the loss.
+
+        Subclasses may fuse the two operations, which can change the rounding.
 
         Args:
-            batch: as for `gradient`.
-            optimizer: of `weights`.
-            again: nothing else has written to the weights since the last call; what was made of them may be kept.
+            batch: Training examples.
+            optimizer: Optimizer that updates `weights`.
+            again: Whether the weights are unchanged since the previous call returned. If so, cached values such as a
+                bfloat16 copy of the weights can be reused.
         """
         loss, gradient = self.gradient(batch)
         optimizer.step(gradient, self.unused() or ())
         return loss
 
     def unused(self) -> Sequence[int] | None:
-        """Return the indices into `shapes` of the parameters that the last gradient did not reach.
+        """Return the indices of the parameters that received no gradient from the last batch.
 
-        Optimizers skip them, as torch's do. None means that every gradient reaches all parameters.
+        The indices refer to `shapes`. Optimizers skip these parameters, as torch's do. None means that all parameters
+        always receive a gradient.
         """
         return None
 
-    def pieces_of(self, examples: int) -> None:  # noqa: ARG002 - for those whose cost has a term for each minibatch
-        """Batches are from now on pieces of minibatches of so many examples, whose gradients are added up."""
+    def pieces_of(self, examples: int) -> None:  # noqa: ARG002
+        """Declare that subsequent batches are pieces of minibatches of size `examples`, whose gradients are summed.
+
+        Override this if the loss has a term that depends on the minibatch size, such as an L2 penalty.
+        """
         return
 
     def part(self) -> Part:
-        """What this rank has of the network, for strategies that train each part of it by itself.
+        """Return the layers that this rank holds, for strategies that train groups of layers separately.
 
         Raises:
-            UsageError: it is no network.
+            UsageError: The objective does not train a feed-forward network with autograd.
         """
-        raise UsageError("this strategy trains the parts of a network, and what is trained here is none.")
+        raise UsageError(
+            "This strategy trains groups of network layers separately, which the objective does not support. "
+            "Choose another strategy."
+        )
 
-    def applied(self, weights: int) -> None:  # noqa: ARG002 - for those who charge it
-        """So many weights were updated with what came from elsewhere: a world in virtual time charges it here."""
+    def applied(self, weights: int) -> None:  # noqa: ARG002
+        """Record that the strategy updated `weights` weight values, so that a simulation can charge time for it.
+
+        Strategies call this for work outside `descend`, such as applying another rank's update. The default
+        implementation does nothing.
+        """
         return
 
     def is_finite(self) -> bool:
-        """Whether no weight is infinite or NaN."""
+        """Return whether all weights are finite."""
         return bool(torch.isfinite(self.weights).all())
 
     def start_epoch(self, seed: int) -> None:
-        """Make all noise until the next call a function of `seed` alone, so that a resumed epoch repeats it."""
+        """Seed all of the objective's RNGs from `seed`, so that a resumed epoch draws the same random numbers."""
         ...
 
     def streams(self) -> Sequence["Stream"]:
-        """Of its noise: a checkpoint within an epoch keeps where they stand."""
+        """Return the objective's RNGs, whose states are saved in mid-epoch checkpoints."""
         return ()
 
     def buffers(self) -> Sequence[Tensor]:
-        """Tensors of the model that are no weights, but that training changes, such as running statistics.
+        """Return the model's tensors that change in training but are not weights, such as batch-norm statistics.
 
-        They are sent to a rank that serves, for there the model is judged and saved.
+        They are sent to a dedicated parameter server, because the model is evaluated and saved there.
         """
         return []
 
     def state(self) -> dict[str, Tensor]:
-        """Return the tensors beside the weights that must survive from one epoch to the next."""
+        """Return the tensors, other than the weights, that must be checkpointed between epochs."""
         return {}
 
     def load_state(self, tensors: Mapping[str, Tensor]) -> None:
-        """Restore a copy of `state`. By default, write into the tensors that `state` returns."""
+        """Restore tensors that `state` returned earlier. The default implementation copies them in place."""
         for name, tensor in self.state().items():
             if name in tensors:
                 tensor.copy_(tensors[name])
 
     def share_state(self, comm: Communicator, examples: int | None = None, *, pool: bool = False) -> None:  # noqa: ARG002
-        """Make the model's state equal on all ranks, at the end of an epoch. Collective.
+        """Synchronize the model's buffers and other state across ranks at the end of an epoch. Collective.
 
-        `examples` is the number that this rank has trained on in the epoch. With None, all take rank 0's state.
-        With `pool`, batch-norm statistics become those of all ranks' examples.
+        Args:
+            comm: Communicator of the ranks to synchronize.
+            examples: Number of examples that this rank trained on in the epoch. With None, all take rank 0's state.
+            pool: Whether to combine batch-norm statistics over the examples of all ranks.
         """
         return
 
     def adopt_changes(self) -> bool:
-        """Take over what an evaluation or a callback has done to the parameters. Return whether it (un)froze any."""
+        """Pick up changes that an evaluation or a callback made to the parameters.
+
+        Returns:
+            Whether any parameter was frozen or unfrozen.
+        """
         return False
 
 
 class Stream(Protocol):
-    """A stream of chance whose place can be kept, as that of a `torch.Generator`."""
+    """RNG whose state can be saved and restored, such as a `torch.Generator`."""
 
     def get_state(self) -> Tensor:
-        """Bytes [n]."""
+        """Return the RNG state as a byte tensor [n]."""
         ...
 
     def set_state(self, state: Tensor, /) -> object:
-        """Go on from what `get_state` gave."""
+        """Restore an RNG state that `get_state` returned."""
         ...
 
 
 class Seeded(Stream, Protocol):
-    """One that can be started anew."""
+    """RNG that can be seeded, saved and restored."""
 
     def seed(self, seed: int) -> None:
-        """Start the stream of `seed`."""
+        """Restart the RNG from `seed`."""
         ...
 
 
@@ -227,7 +266,7 @@ N = TypeVar("N", bound=Seeded)
 
 
 class FlatObjective(Objective, Generic[N]):
-    """The weights of a module, trained in place, with `noise` that goes on until the first `start_epoch`."""
+    """Base class for objectives that train all parameters of `module` in place and draw from one RNG, `noise`."""
 
     def __init__(self, module: nn.Module, noise: N) -> None:
         self._weights, self._shapes = flat_parameters(module), [p.shape for p in module.parameters()]
@@ -236,17 +275,17 @@ class FlatObjective(Objective, Generic[N]):
 
     @property
     def weights(self) -> Tensor:
-        """[P], in the order of the module's parameters."""
+        """Flat tensor [P] of the module's parameters, in the order of `module.parameters()`."""
         return self._weights
 
     def shapes(self) -> Shapes:
-        """Of these parameters."""
+        """Return the shapes of the module's parameters, in order."""
         return self._shapes
 
     def start_epoch(self, seed: int) -> None:
-        """Seed the noise of the coming epoch."""
+        """Seed the objective's RNG for the next epoch."""
         self._noise.seed(seed)
 
     def streams(self) -> Sequence[Stream]:
-        """Its one."""
+        """Return the objective's only RNG in a list, for checkpointing."""
         return [self._noise]

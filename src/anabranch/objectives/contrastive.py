@@ -1,17 +1,17 @@
-"""Contrastive divergence (Hinton 2002) and its persistent form (Tieleman 2008), at the speed of its matrix products.
+"""Fast CPU implementation of contrastive divergence (Hinton 2002) and its persistent variant (Tieleman 2008).
 
-Follows the code behind Hinton & Salakhutdinov 2006, that De Filippo De Grazia et al. ported: binary samples of the
-hidden units drive the reconstruction, the reconstruction itself and the last hidden activities are probabilities. Per
-weight
+It follows the code of Hinton & Salakhutdinov 2006, which De Filippo De Grazia et al. ported. Binary samples of the
+hidden units drive the reconstruction. The reconstruction itself and the last hidden activations are probabilities.
+For each weight,
 
     Δw_ij ∝ ⟨v_i h_j⟩⁺ - ⟨v_i h_j⟩⁻ - weight_cost · w_ij
 
-so the gradient to descend is the negative of that. The weight cost leaves the biases alone.
+and the gradient is the negative of this update. The weight cost does not apply to the biases.
 
-Nothing is allocated in the loop. Both phases lie in one tensor, with the positive hidden activities negated and the
-means over the patterns taken by the units (`h` = h⁻/m over -h⁺/n), so that one product over both gives the difference
-of the statistics, and bfloat16 rounds the difference, not its terms. Whatever stands between the products is a fused
-kernel. `plain.py` has the same without any of this.
+The training loop allocates no memory. Both phases are stacked in one tensor, with the hidden activations scaled as
+`h` = [h⁻/m; -h⁺/n] for m chains and n examples. One matmul then gives the difference of the two statistics, so bfloat16
+rounds the difference and not its terms. All work between the matmuls runs in fused kernels. `plain.py` has the
+unoptimized reference implementation.
 """
 
 import math
@@ -36,25 +36,27 @@ from anabranch.types import Batch
 
 
 class ContrastiveDivergence(RBMObjective):
-    """CD-k, or PCD-k with `chains` persistent chains, for one RBM in this machine's memory.
+    """Contrastive divergence (CD-k) or persistent contrastive divergence (PCD-k) for an RBM on the CPU.
 
-    The loss is the squared reconstruction error per pattern, summed over the visible units; or, where that is not
-    `watched`, the squared distance of the two phases' mean activities, summed over all units.
+    The reported loss is the squared reconstruction error per example, summed over the visible units. For PCD without
+    `track_reconstruction`, it is the squared distance between the mean activations of the two phases, over all units.
 
     Args:
-        rbm: its parameters are trained in place.
-        k: full Gibbs steps in the negative phase.
-        chains: number of persistent chains; 0 starts the chain at the data instead (plain CD).
-        sampled: whether the visible units of the negative phase are drawn, too, as persistent chains want it that
-            follow the model's own distribution (Tieleman 2008); else they are probabilities.
-        watched: whether the patterns are reconstructed. Plain CD does so in any case; persistent chains do it for the
-            loss alone, with one product of six, and may leave it.
-        weight_cost: the L2 penalty's factor on the weights.
-        precision: bf16-mixed multiplies matrices in bfloat16; weights, biases, sums and updates stay in float32.
-        seed: of the noise until the first `start_epoch`.
+        rbm: RBM whose parameters are trained in place.
+        k: Number of full Gibbs steps in the negative phase.
+        chains: Number of persistent chains. With 0, the chains start at the data (plain CD).
+        sampled: Whether to sample the visible units in the negative phase instead of using their probabilities.
+            Persistent chains need this to follow the model's distribution (Tieleman 2008).
+        track_reconstruction: Whether PCD reconstructs the examples to report the error, which costs one of its six
+            matmuls. Plain CD always reconstructs them.
+        watched: Former name of `track_reconstruction`, deprecated.
+        weight_cost: Coefficient of the L2 penalty on the weight matrix.
+        precision: "bf16-mixed" runs matmuls in bfloat16 and keeps weights, biases, sums and updates in float32.
+        seed: Seed of the sampling noise until the first `start_epoch`.
 
     Raises:
-        UsageError: as `check_settings`; later, for a batch of another width.
+        UsageError: `k`, `chains` or `weight_cost` is out of range, or the type of visible units is not supported.
+            Training raises it for a batch with the wrong number of features.
     """
 
     def __init__(
@@ -64,7 +66,8 @@ class ContrastiveDivergence(RBMObjective):
         k: int = 1,
         chains: int = 0,
         sampled: bool = False,
-        watched: bool = True,
+        track_reconstruction: bool = True,
+        watched: bool = True,  # deprecated
         weight_cost: float = 0.0,
         precision: Precision = "float32",
         seed: int = 0,
@@ -72,134 +75,141 @@ class ContrastiveDivergence(RBMObjective):
         check_settings(k, chains, weight_cost)
         check_sampled(rbm, sampled=sampled)
         super().__init__(rbm, weight_cost=weight_cost, precision=precision, seed=seed)
-        self._k, self._sampled, self._watched = k, sampled, watched or not chains
+        track_reconstruction = track_reconstruction and watched  # deprecated
+        self._k, self._sampled, self._watched = k, sampled, track_reconstruction or not chains
         self._unused = np.zeros_like(self._b)
         self._unused_visible, self._no_bias = np.zeros_like(self._a), np.zeros_like(self._a)
         self._chains = Memory(torch.zeros(chains, len(rbm.weight), dtype=self._layer.w.dtype))
         self._spaces: dict[int, _Workspace] = {}
 
     def state(self) -> dict[str, Tensor]:
-        """The hidden states of the persistent chains [chains, hidden], if there are any."""
+        """Return the hidden states of the persistent chains [chains, hidden], if there are any."""
         return {"chains": self._chains.tensor} if len(self._chains.tensor) else {}
 
     def _factors(self, batch: Batch, *, again: bool = False) -> tuple[float, "_Workspace"]:
-        """Both phases in a workspace, and the gradient of the biases; the loss."""
+        """Run the positive and negative phase, write the bias gradients, and return the loss and the workspace."""
         n, layer = len(batch), self._layer
-        space = self._spaces.get(n) or self._new_space(n)
+        space = self._spaces.get(n) or self._new_workspace(n)
         check_width(batch, layer.w.shape[1])
         layer.refresh(unchanged=again)
         space.v_plus.tensor.copy_(batch.x)
-        squares = self._reconstruction(space) if self._watched else 0.0
+        squares = self._positive_phase(space) if self._watched else 0.0
         if len(self._chains.tensor):
             self._persistent_phase(space)
         else:
             self._negative_phase(space)
         if space.scale != 1:
             self._g_b *= space.scale
-        return squares / n if self._watched else self._distance(), space
+        return squares / n if self._watched else self._phase_distance(), space
 
-    def _reconstruction(self, space: "_Workspace") -> float:
-        """The positive phase, and what its sampled states make of the patterns; the squared error of that."""
+    def _positive_phase(self, space: "_Workspace") -> float:
+        """Run the positive phase, reconstruct the batch from sampled hidden states, and return the squared error."""
         v, h, states, reconstruction = space.v_plus, space.h_plus, space.states, space.reconstruction
         self._layer.up(v.tensor, h.tensor)
         sample_hidden(h.array, self._b, self._hidden_noise, space.plus, states.array, self._g_b)
         if self._sampled and not len(self._chains.tensor):
-            self._visible_of(states, space)
-            mean, unused = space.mean.array, self._unused_visible  # the error is that of the probabilities
+            self._update_visible(states, space)
+            mean, unused = space.mean.array, self._unused_visible  # Measure the error on probabilities, not samples.
             return reconstruct(mean, self._no_bias, True, v.array, space.one_over_n, unused)
         self._down(states.tensor, reconstruction.tensor)
         return reconstruct(reconstruction.array, self._a, self._linear, v.array, space.one_over_n, self._g_a)
 
-    def _distance(self) -> float:
+    def _phase_distance(self) -> float:
         biases = self._layer.gradient.biases
-        with np.errstate(all="ignore"):  # what diverges has its own message
+        with np.errstate(all="ignore"):  # Divergence is reported separately.
             return float(biases @ biases)
 
     def _negative_phase(self, space: "_Workspace") -> None:
-        """From the first reconstruction to the end of the chain, which is the same memory."""
+        """Continue the Gibbs chain in place from the first reconstruction until it has taken `k` steps."""
         v, h, states = space.v_minus, space.h_minus, space.states
         for _ in range(self._k - 1):
             self._layer.up(v.tensor, h.tensor)
             sample_hidden(h.array, self._b, self._hidden_noise, space.minus, states.array, self._unused)
-            self._visible_of(states, space)
+            self._update_visible(states, space)
         self._layer.up(v.tensor, h.tensor)
         hidden_mean(h.array, self._b, space.minus, self._g_b)
         if self._k > 1 or self._sampled:
-            self._visible_bias(space)
+            self._write_visible_bias_gradient(space)
 
     def _persistent_phase(self, space: "_Workspace") -> None:
         v, h, chains = space.v_minus, space.h_minus, self._chains
         for _ in range(self._k - 1):
-            self._visible_of(chains, space)
+            self._update_visible(chains, space)
             self._layer.up(v.tensor, h.tensor)
             sample_hidden(h.array, self._b, self._hidden_noise, space.minus, chains.array, self._unused)
-        self._visible_of(chains, space)
+        self._update_visible(chains, space)
         if self._watched:
             self._layer.up(v.tensor, h.tensor)
-        else:  # one product for the hidden units of both phases
+        else:  # One matmul computes the hidden units of both phases.
             self._layer.up(space.v, space.h)
             hidden_mean(space.h_plus.array, self._b, space.plus, self._g_b)
         sample_hidden(h.array, self._b, self._hidden_noise, space.minus, chains.array, self._g_b)
-        self._visible_bias(space)
+        self._write_visible_bias_gradient(space)
 
-    def _visible_of(self, hidden: Memory, space: "_Workspace") -> None:
-        """The visible units of the negative phase, from `hidden` states."""
+    def _update_visible(self, hidden: Memory, space: "_Workspace") -> None:
+        """Compute the negative phase's visible probabilities or samples from the `hidden` states."""
         mean = space.mean
         self._down(hidden.tensor, mean.tensor)
         if self._sampled:
-            states, unused, one = space.v_minus.array, self._unused_visible, self._layer.number(1)
-            sample_hidden(mean.array, self._a, self._noise.state, one, states, unused)
+            states, unused, scale = space.v_minus.array, self._unused_visible, self._layer.number(1)
+            sample_hidden(mean.array, self._a, self._noise.state, scale, states, unused)
         else:
             visible_mean(mean.array, self._a, self._linear)
 
-    def _visible_bias(self, space: "_Workspace") -> None:
-        """⟨v⟩⁻ - ⟨v⟩⁺, where the chain's end is not the first reconstruction's probabilities."""
+    def _write_visible_bias_gradient(self, space: "_Workspace") -> None:
+        """Write the visible bias gradient ⟨v⟩⁻ - ⟨v⟩⁺ from the chain's final visible states and the data."""
         mean_difference(space.v_minus.array, space.v_plus.array, self._g_a)
 
-    def _new_space(self, n: int) -> "_Workspace":
+    def _new_workspace(self, n: int) -> "_Workspace":
         hidden, visible = self._layer.w.shape
-        chains, watched, sampled = len(self._chains.tensor), self._watched, self._sampled
-        space = _Workspace(n, chains, visible, hidden, self._layer, watched=watched, sampled=sampled)
+        chains, reconstructs, sampled = len(self._chains.tensor), self._watched, self._sampled
+        space = _Workspace(n, chains, visible, hidden, self._layer, reconstructs=reconstructs, sampled=sampled)
         self._spaces[n] = space
         return space
 
 
 class _Workspace:
-    """Memory for the two phases of a step: `n` patterns, and as many ends of chains, or `chains` if there are any."""
+    """Preallocated buffers for both phases of one contrastive divergence step.
+
+    The positive phase has `n` rows. The negative phase has `chains` rows, or `n` without persistent chains.
+    """
 
     def __init__(
-        self, n: int, chains: int, visible: int, hidden: int, layer: Layer, *, watched: bool, sampled: bool
+        self, n: int, chains: int, visible: int, hidden: int, layer: Layer, *, reconstructs: bool, sampled: bool
     ) -> None:
         m, dtype, number = chains or n, layer.w.dtype, layer.number
         self.v, self.h = torch.zeros(m + n, visible, dtype=dtype), torch.zeros(m + n, hidden, dtype=dtype)
         self.h_t = self.h.t()
         self.v_minus, self.v_plus = Memory(self.v[:m]), Memory(self.v[m:])
         self.h_minus, self.h_plus = Memory(self.h[:m]), Memory(self.h[m:])
-        # Of the negative phase before its visible units are drawn, and of the patterns.
+        # `mean` holds the negative phase's visible probabilities before sampling, `reconstruction` those of the data.
         self.mean = Memory(torch.zeros(m, visible, dtype=dtype)) if sampled else self.v_minus
-        apart = n if watched else 0
-        self.reconstruction = Memory(torch.zeros(apart, visible, dtype=dtype)) if chains else self.mean
-        self.states = Memory(torch.zeros(apart, hidden, dtype=dtype))
-        # How the hidden activities of the two phases are scaled, and their product then.
+        reconstruction_rows = n if reconstructs else 0
+        self.reconstruction = Memory(torch.zeros(reconstruction_rows, visible, dtype=dtype)) if chains else self.mean
+        self.states = Memory(torch.zeros(reconstruction_rows, hidden, dtype=dtype))
+        # `plus` and `minus` scale the hidden activations of the two phases. `scale` is applied after the matmul.
         plus, minus, self.scale = -1 / n, 1 / m, 1.0
         if dtype == torch.bfloat16 and m != n:
-            # 1/n and 1/m would be rounded each on its own, which leaves a difference where there is none. Whole numbers
-            # up to 256 are not rounded.
+            # Rounding 1/n and 1/m separately would leave a spurious difference between the phases. Integers up to 256
+            # are exact in bfloat16.
             divisor = math.gcd(m, n)
             plus, minus, self.scale = -m / divisor, n / divisor, divisor / (m * n)
         self.plus, self.minus, self.one_over_n = number(plus), number(minus), number(1 / n)
 
 
 def check_settings(k: int, chains: int, weight_cost: float) -> None:
-    """Refuse settings of contrastive divergence that mean nothing."""
+    """Raise a `UsageError` if a contrastive divergence setting is out of range."""
     if k < 1:
-        raise UsageError(f"contrastive divergence needs at least one Gibbs step, not {k}: use 1 or more.")
+        raise UsageError(f"Contrastive divergence needs at least one Gibbs step, but got {k}.")
     if chains < 0:
-        raise UsageError(f"there cannot be {chains} persistent chains: use 0 or more.")
+        raise UsageError(f"The number of persistent chains must be 0 or more, but got {chains}.")
     check_weight_cost(weight_cost)
 
 
 def check_sampled(rbm: RBM, *, sampled: bool) -> None:
-    """Refuse to draw Gaussian visible units, which have no binary states."""
+    """Raise a `UsageError` if sampling is requested for visible units that are not Bernoulli units."""
     if sampled and rbm.units != "bernoulli":
-        raise UsageError(f"visible units are drawn where they are binary, not {rbm.units}: take their means.")
+        raise UsageError(
+            f"Sampling the visible units requires Bernoulli units, but got {rbm.units!r}. "
+            "Turn sampling off to use their means."
+        )

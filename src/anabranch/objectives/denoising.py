@@ -1,18 +1,18 @@
-"""Denoising autoencoders (Vincent, Larochelle, Bengio & Manzagol 2008, section 2.3), fast.
+"""Fast CPU implementation of denoising autoencoders (Vincent, Larochelle, Bengio & Manzagol 2008, section 2.3).
 
-With an example x and x̃, which is x with some of its values set to 0, and tied weights,
+Let x̃ be the example x with some values set to 0. With tied weights,
 
     h = σ(W x̃ + b)        z = σ(Wᵀ h + a)        loss = -Σ (x log z + (1 - x) log(1 - z))
 
-so W, b and a are those of a restricted Boltzmann machine, whose place it takes in a deep network. Gaussian visible
-units have z = Wᵀ h + a and half the squared error, Σ (x - z)² / 2. With the mean over n examples the gradient is
+W, b and a have the same roles as in a restricted Boltzmann machine, so the autoencoder can replace one in a deep
+network. Gaussian visible units use z = Wᵀ h + a and the loss Σ (x - z)² / 2. The mean gradient over n examples is
 
     δᶻ = (z - x) / n        δʰ = (W δᶻ) ∘ h ∘ (1 - h)        ∂/∂W = h δᶻᵀ + δʰ x̃ᵀ        ∂/∂b = Σ δʰ        ∂/∂a = Σ δᶻ
 
-The two terms of ∂/∂W are one product, as the two phases are in `contrastive.py`.
+The two terms of ∂/∂W are computed in one matmul, like the two phases in `contrastive.py`.
 
-Deviations: each value is set to 0 with the same probability, where the paper chooses a fixed number of them; the
-squared error is halved; and there may be a weight cost.
+Deviations from the paper: values are zeroed independently with equal probability, not in a fixed number; the squared
+error is halved; and an L2 penalty is optional.
 """
 
 import torch
@@ -26,17 +26,18 @@ from anabranch.types import Batch
 
 
 class DenoisingAutoencoder(RBMObjective):
-    """The loss of reconstructing examples from corrupted ones, summed over the visible units.
+    """Denoising autoencoder objective: the loss of reconstructing corrupted examples, summed over the visible units.
 
     Args:
-        rbm: its parameters are those of the autoencoder, and trained in place.
-        corruption: probability with which a value of an example is set to 0; with 0 it is a plain autoencoder.
-        weight_cost: the L2 penalty's factor on the weights.
-        precision: bf16-mixed multiplies matrices in bfloat16; weights, biases, sums and updates stay in float32.
-        seed: of the noise until the first `start_epoch`.
+        rbm: RBM whose parameters serve as the autoencoder's tied weights and biases. They are trained in place.
+        corruption: Probability of setting each input value to 0. A probability of 0 gives a plain autoencoder.
+        weight_cost: Coefficient of the L2 penalty on the weight matrix.
+        precision: "bf16-mixed" runs matmuls in bfloat16 and keeps weights, biases, sums and updates in float32.
+        seed: Seed of the corruption noise until the first `start_epoch`.
 
     Raises:
-        UsageError: as `check_corruption` and `check_weight_cost`; later, for a batch of another width.
+        UsageError: `corruption` is not in [0, 1), or `weight_cost` is negative or not finite. Training raises it for
+            a batch with the wrong number of features.
     """
 
     def __init__(
@@ -54,9 +55,9 @@ class DenoisingAutoencoder(RBMObjective):
         self._spaces: dict[int, _Workspace] = {}
 
     def _factors(self, batch: Batch, *, again: bool = False) -> tuple[float, "_Workspace"]:
-        """All activities and δ, and the gradient of the biases; the loss."""
+        """Run the forward and backward pass, write the bias gradients, and return the loss and the workspace."""
         n, layer = len(batch), self._layer
-        space = self._spaces.get(n) or self._new_space(n)
+        space = self._spaces.get(n) or self._new_workspace(n)
         check_width(batch, layer.w.shape[1])
         layer.refresh(unchanged=again)
         x, corrupted, h, delta_z, delta_h = space.x, space.corrupted, space.hidden, space.delta_z, space.delta_h
@@ -70,13 +71,16 @@ class DenoisingAutoencoder(RBMObjective):
         delta(delta_h.array, h.array, self._one, self._g_b)
         return loss / n, space
 
-    def _new_space(self, n: int) -> "_Workspace":
+    def _new_workspace(self, n: int) -> "_Workspace":
         self._spaces[n] = _Workspace(n, self._layer.w.shape, self._layer.w.dtype)
         return self._spaces[n]
 
 
 class _Workspace:
-    """Memory for a step of `n` examples; what goes into the weights' gradient lies in two tensors, for one product."""
+    """Preallocated buffers for a batch of `n` examples.
+
+    The factors of the weight gradient are stacked in `h` and `v`, so that one matmul computes it.
+    """
 
     def __init__(self, n: int, shape: torch.Size, dtype: torch.dtype) -> None:
         hidden, visible = shape
@@ -88,6 +92,6 @@ class _Workspace:
 
 
 def check_corruption(corruption: float) -> None:
-    """Refuse what is no probability, or leaves nothing of an example."""
+    """Raise a `UsageError` unless the corruption probability is in [0, 1)."""
     if not 0 <= corruption < 1:
-        raise UsageError(f"{flag('corruption')} is a probability in [0, 1), not {corruption}: try 0.3.")
+        raise UsageError(f"{flag('corruption')} must be a probability in [0, 1), but got {corruption}. Try 0.3.")

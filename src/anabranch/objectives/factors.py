@@ -1,8 +1,9 @@
-"""The gradient of a weight matrix as the two matrices whose product it is: its sufficient factors (Xie et al. 2014).
+"""Sufficient factors (Xie et al. 2014): two matrices whose product is the gradient of a weight matrix.
 
-For a fully connected layer [out, in] these are the errors [rows, out] and the activations [rows, in] of a minibatch,
-for a restricted Boltzmann machine the units of both phases: fewer numbers than the gradient while rows · (out + in) is
-below out · in (Chilimbi et al. 2014 send them to a parameter server, which multiplies).
+For a fully connected layer [out, in], the factors are a minibatch's output gradients [rows, out] and input activations
+[rows, in]. For a restricted Boltzmann machine, they are the hidden and visible activations of both phases. The factors
+are smaller than the gradient if rows · (out + in) < out · in. Chilimbi et al. 2014 send them to a parameter server,
+which multiplies them.
 """
 
 from collections import Counter
@@ -17,19 +18,19 @@ from torch import Tensor, nn
 
 from anabranch.models.flat import trained_parameters
 
-ROUNDINGS = 32  # of sums, by which a gradient and its factors may differ
+ROUNDINGS = 32  # Tolerance, in machine epsilons, between a gradient and the product of its factors.
 
 
 @dataclass(frozen=True)
 class SufficientFactors:
-    """scale · aboveᵀ × below + cost · W, which is the gradient of the matrix W [out, in].
+    """Gradient of a weight matrix W [out, in] in factored form: scale · aboveᵀ × below + cost · W.
 
     Attributes:
-        start: of W in the flat weights.
-        above: [rows, out].
-        below: [rows, in].
-        scale: of the product.
-        cost: an L2 penalty's factor on W.
+        start: Offset of W in the flat weights.
+        above: Factor [rows, out] on the output side, such as the gradients of a layer's outputs.
+        below: Factor [rows, in] on the input side, such as a layer's inputs.
+        scale: Multiplier of the product.
+        cost: Coefficient of the L2 penalty on W.
     """
 
     start: int
@@ -40,54 +41,56 @@ class SufficientFactors:
 
     @property
     def shape(self) -> tuple[int, int]:
-        """Of W."""
+        """Shape [out, in] of the weight matrix."""
         return self.above.shape[1], self.below.shape[1]
 
     @property
     def stop(self) -> int:
-        """The place behind W in the flat weights."""
+        """End offset (exclusive) of the weight matrix in the flat weights."""
         out, into = self.shape
         return self.start + out * into
 
     def kept(self) -> "SufficientFactors":
-        """With memory of their own, which the next gradient does not write to."""
+        """Return a copy of the factors that the next gradient computation does not overwrite."""
         return replace(self, above=self.above.clone(), below=self.below.clone())
 
 
 def linear_layers(module: nn.Module) -> dict[nn.Linear, int]:
-    """The linear layers of `module` whose weights are trained and nobody else's, with their place in the flat ones."""
+    """Map each linear layer with trained, untied weights to the offset of its weight matrix in the flat weights."""
     parameters = trained_parameters(module)
-    places = dict(zip(map(id, parameters), accumulate([0, *(p.numel() for p in parameters)]), strict=False))
-    owners = Counter(id(p) for part in module.modules() for p in part.parameters(recurse=False))
+    offsets = dict(zip(map(id, parameters), accumulate([0, *(p.numel() for p in parameters)]), strict=False))
+    owners = Counter(id(p) for layer in module.modules() for p in layer.parameters(recurse=False))
     return {
-        part: places[id(part.weight)]
-        for part in module.modules()
-        if type(part) is nn.Linear and id(part.weight) in places and owners[id(part.weight)] == 1
+        layer: offsets[id(layer.weight)]
+        for layer in module.modules()
+        if type(layer) is nn.Linear and id(layer.weight) in offsets and owners[id(layer.weight)] == 1
     }
 
 
 class LinearFactors:
-    """Those of the linear layers of `module`, collected while torch differentiates it.
+    """Collector of the inputs and output gradients (sufficient factors) of a module's linear layers during autograd.
 
-    A layer whose weights are used elsewhere, too, as in a penalty, may have another gradient than its own factors say,
-    and need not have it from the first minibatch on. So both are compared each time, by what they make of a vector of
-    chance, which takes one pass over the gradient; a layer for which that differs is left out.
+    If a layer's weights are also used elsewhere, for example in a penalty, its gradient can differ from the product of
+    its factors. This can begin at any minibatch. Therefore every step multiplies both by a random vector, which takes
+    one pass over the gradient, and omits the layers whose results differ.
     """
 
     def __init__(self, module: nn.Module) -> None:
         self._layers = linear_layers(module)
-        chance = torch.Generator().manual_seed(0)
+        generator = torch.Generator().manual_seed(0)
         self._probes = {
-            place: torch.randn(layer.in_features, generator=chance).to(layer.weight)
-            for layer, place in self._layers.items()
+            offset: torch.randn(layer.in_features, generator=generator).to(layer.weight)
+            for layer, offset in self._layers.items()
         }
-        self._found: dict[int, list[tuple[Tensor, Tensor]]] = {}  # of each use, by the layer's place
+        self._found: dict[int, list[tuple[Tensor, Tensor]]] = {}  # Factors of each call of a layer, by weight offset.
 
     @contextmanager
     def collecting(self) -> Iterator[None]:
-        """While it lasts, gradients leave factors behind."""
+        """Record the factors of the forward and backward passes that run inside this context."""
         self._found = {}
-        hooks = [layer.register_forward_hook(partial(self._note, place)) for layer, place in self._layers.items()]
+        hooks = [
+            layer.register_forward_hook(partial(self._record_call, offset)) for layer, offset in self._layers.items()
+        ]
         try:
             yield
         finally:
@@ -95,29 +98,32 @@ class LinearFactors:
                 hook.remove()
 
     def of(self, gradient: Tensor) -> Sequence[SufficientFactors]:
-        """What was collected for `gradient` [P], in the order of the weights; each layer's once."""
-        found = []
-        for place, uses in sorted(self._found.items()):
-            above, below = map(_one, zip(*uses, strict=True))
-            found.append(SufficientFactors(place, above, below))
-        return [one for one in found if self._agrees(one, gradient)]
+        """Return the recorded factors that reproduce `gradient` [P], one entry per layer, in weight order."""
+        candidates = []
+        for offset, uses in sorted(self._found.items()):
+            above, below = map(_concatenate, zip(*uses, strict=True))
+            candidates.append(SufficientFactors(offset, above, below))
+        return [factors for factors in candidates if self._matches_gradient(factors, gradient)]
 
-    def _note(self, place: int, _layer: nn.Module, inputs: tuple[Tensor, ...], output: Tensor) -> None:
+    def _record_call(self, offset: int, _layer: nn.Module, inputs: tuple[Tensor, ...], output: Tensor) -> None:
         below = inputs[0].detach().flatten(0, -2)
 
-        def take(slope: Tensor) -> None:
-            self._found.setdefault(place, []).append((slope.flatten(0, -2), below.to(slope.dtype)))
+        def record(grad_output: Tensor) -> None:
+            self._found.setdefault(offset, []).append((grad_output.flatten(0, -2), below.to(grad_output.dtype)))
 
         if output.requires_grad:
-            output.register_hook(take)  # type: ignore[no-untyped-call]
+            output.register_hook(record)  # type: ignore[no-untyped-call]
 
-    def _agrees(self, one: SufficientFactors, gradient: Tensor) -> bool:
-        probe, above, below = self._probes[one.start], one.above.to(gradient), one.below.to(gradient)
-        told, true = above.t() @ (below @ probe), gradient[one.start : one.stop].view(one.shape) @ probe
-        bound = torch.finfo(one.above.dtype).eps + ROUNDINGS * torch.finfo(gradient.dtype).eps
-        return bool((true - told).norm() <= bound * above.norm() * below.norm())
+    def _matches_gradient(self, factors: SufficientFactors, gradient: Tensor) -> bool:
+        probe, above, below = self._probes[factors.start], factors.above.to(gradient), factors.below.to(gradient)
+        from_factors, from_gradient = (
+            above.t() @ (below @ probe),
+            gradient[factors.start : factors.stop].view(factors.shape) @ probe,
+        )
+        bound = torch.finfo(factors.above.dtype).eps + ROUNDINGS * torch.finfo(gradient.dtype).eps
+        return bool((from_gradient - from_factors).norm() <= bound * above.norm() * below.norm())
 
 
-def _one(parts: Sequence[Tensor]) -> Tensor:
-    """The rows of all `parts`."""
+def _concatenate(parts: Sequence[Tensor]) -> Tensor:
+    """Concatenate `parts` along the rows, without copying if there is only one."""
     return parts[0] if len(parts) == 1 else torch.cat(list(parts))

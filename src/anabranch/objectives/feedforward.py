@@ -1,12 +1,12 @@
-"""Back-propagation (Rumelhart, Hinton & Williams 1986) through dense layers, at the speed of its matrix products.
+"""Fast CPU backpropagation (Rumelhart, Hinton & Williams 1986) through fully connected layers.
 
-With activities o⁰ = x and oˡ = σ(Wˡ oˡ⁻¹ + bˡ), softmax outputs p and cross-entropy loss,
+With activations o⁰ = x and oˡ = σ(Wˡ oˡ⁻¹ + bˡ), softmax outputs p and the cross-entropy loss,
 
     δᴸ = (p - target) / n        δˡ = (δˡ⁺¹ Wˡ⁺¹) ∘ σ'        ∂/∂Wˡ = δˡᵀ oˡ⁻¹        ∂/∂bˡ = Σ δˡ
 
-which is what torch derives for the same network by itself (`BackPropagation`, the plain version that this is tested
-against). Here nothing is allocated in the loop, what stands between the products is a fused kernel, and under SGD the
-update is part of the step.
+Autograd derives the same gradients in `BackPropagation`, which this module is tested against. Here the training loop
+allocates no memory, all work between the matmuls runs in fused kernels, and the SGD update is part of the backward
+pass.
 """
 
 from collections.abc import Callable, Sequence
@@ -25,38 +25,44 @@ from anabranch.objectives.layer import Layer
 from anabranch.optim import FlatOptimizer
 from anabranch.types import Batch
 
-_PASSES: dict[type[nn.Module], tuple[Callable[..., None], Callable[..., None]]] = {
+_KERNELS: dict[type[nn.Module], tuple[Callable[..., None], Callable[..., None]]] = {
     nn.Sigmoid: (activate, delta),
     nn.ReLU: (rectify, rectified_delta),
     nn.Tanh: (squash, squashed_delta),
 }
-"""Forward and back."""
+"""Forward and backward kernel of each activation function."""
 
 
 class FusedBackPropagation(FlatObjective[Noise]):
-    """Cross-entropy of a stack of linear layers with logistic, rectified or tanh units, and perhaps dropout, between.
+    """Cross-entropy objective that trains an MLP with fused CPU kernels instead of autograd.
 
-    Dropout is always at work, whether the network is in training mode or not.
+    The MLP may have sigmoid, ReLU or tanh activations, and dropout. Dropout is applied even if the network is in
+    evaluation mode.
 
     Args:
-        network: as `models.mlp` makes them; `units_of` says whether it is one.
-        precision: bf16-mixed multiplies matrices in bfloat16; weights, biases, sums and updates stay in float32.
-        seed: of the dropout until the first `start_epoch`.
+        network: MLP such as `models.mlp` builds. `find_fused_activation` checks whether a network is supported.
+        precision: "bf16-mixed" runs matmuls in bfloat16 and keeps weights, biases, sums and updates in float32.
+        seed: Seed of the dropout noise until the first `start_epoch`.
 
     Raises:
-        UsageError: the network is of another kind.
+        UsageError: The network is not supported.
     """
 
     def __init__(self, network: nn.Module, *, precision: Precision = "float32", seed: int = 0) -> None:
         if (units := units_of(network)) is None:
-            raise UsageError("the network is no plain stack of linear layers and units: use BackPropagation.")
+            raise UsageError(
+                "FusedBackPropagation supports only a plain sequence of linear layers and activations. "
+                "Use BackPropagation for this network."
+            )
         super().__init__(network, Noise(seed))
-        self._activate, self._delta = _PASSES[units]
+        self._activate, self._delta = _KERNELS[units]
         self._flattens = isinstance(next(network.children()), nn.Flatten)
         linear = [module for module in network.modules() if isinstance(module, nn.Linear)]
         self._sizes = [module.weight.numel() + module.out_features for module in linear]
-        parts = zip(self._cut(self._weights), self._cut(self._gradient), linear, strict=True)
-        self._layers = [Layer(weights, gradient, one.weight.shape, precision) for weights, gradient, one in parts]
+        parts = zip(self._split_by_layer(self._weights), self._split_by_layer(self._gradient), linear, strict=True)
+        self._layers = [
+            Layer(weights, gradient, linear_layer.weight.shape, precision) for weights, gradient, linear_layer in parts
+        ]
         dropout = next((module.p for module in network.modules() if isinstance(module, nn.Dropout)), 0.0)
         self._keep = self._layers[0].number(1 - dropout)
         self._spaces: dict[int, _Workspace] = {}
@@ -64,26 +70,26 @@ class FusedBackPropagation(FlatObjective[Noise]):
         self._velocities: tuple[Tensor, ...] = ()
 
     def gradient(self, batch: Batch) -> tuple[float, Tensor]:
-        """Mean cross-entropy over the batch, and its gradient [P].
+        """Return the mean cross-entropy over the batch and its gradient [P].
 
         Raises:
-            UsageError: the batch has no labels, or is of another width than the input.
+            UsageError: The batch has no labels, or has the wrong number of features.
         """
-        return self.gradient_in_parts(batch, _unheard)
+        return self.gradient_in_parts(batch, _ignore_ready)
 
     def gradient_in_parts(self, batch: Batch, ready: Ready) -> tuple[float, Tensor]:
-        """As `gradient`, layer by layer."""
+        """Return the loss and gradient, calling `ready` for each layer's gradient slice, last layer first."""
         loss, space = self._forward(batch)
         end = len(self._gradient)
-        for number in reversed(range(len(self._layers))):
-            self._delta_below(space, number)
-            self._layers[number].differentiate(space.deltas_t[number], space.activities[number].tensor)
-            ready(self._gradient, end - self._sizes[number], end)
-            end -= self._sizes[number]
+        for index in reversed(range(len(self._layers))):
+            self._backward_through(space, index)
+            self._layers[index].differentiate(space.deltas_t[index], space.activities[index].tensor)
+            ready(self._gradient, end - self._sizes[index], end)
+            end -= self._sizes[index]
         return loss, self._gradient
 
     def gradient_and_factors(self, batch: Batch) -> tuple[float, Tensor, Sequence[SufficientFactors]]:
-        """As `gradient`, with δ and the activities below it, of every layer."""
+        """Return the loss, the gradient, and the output gradients and inputs of each layer."""
         loss, gradient = self.gradient(batch)
         space = self._spaces[len(batch)]
         starts = accumulate([0, *self._sizes[:-1]])
@@ -91,26 +97,26 @@ class FusedBackPropagation(FlatObjective[Noise]):
         return loss, gradient, [SufficientFactors(start, d.tensor, o.tensor) for start, d, o in layers]
 
     def descend(self, batch: Batch, optimizer: FlatOptimizer, *, again: bool = False) -> float:
-        """One local step; under SGD the update is part of it, layer by layer on the way back."""
+        """Take one optimizer step and return the loss. SGD updates are applied layer by layer in the backward pass."""
         sgd = optimizer.momentum
         if sgd is None:
             return super().descend(batch, optimizer)
         if self._velocity is not sgd.velocity:
-            self._velocity, self._velocities = sgd.velocity, self._cut(sgd.velocity)
+            self._velocity, self._velocities = sgd.velocity, self._split_by_layer(sgd.velocity)
         loss, space = self._forward(batch, again=again)
-        for number in reversed(range(len(self._layers))):
-            self._delta_below(space, number)  # from the weights as they were
-            activity = space.activities[number].tensor
-            self._layers[number].descend(space.deltas_t[number], activity, sgd, self._velocities[number])
+        for index in reversed(range(len(self._layers))):
+            self._backward_through(space, index)  # This must read the layer's weights before they are updated.
+            inputs = space.activities[index].tensor
+            self._layers[index].descend(space.deltas_t[index], inputs, sgd, self._velocities[index])
         return loss
 
     def _forward(self, batch: Batch, *, again: bool = False) -> tuple[float, "_Workspace"]:
-        """All activities, and δ of the top layer in place of its outputs; the loss."""
+        """Run the forward pass, overwrite the logits with their gradients, and return the loss and the workspace."""
         if batch.y is None:
-            raise UsageError("back-propagation needs labels, but the data have none: give labels, or train a DBN only.")
+            raise UsageError("Backpropagation needs labels, but the data has none. Add labels, or only pretrain a DBN.")
         labels, batch = batch.y.numpy(), Batch(batch.x.flatten(1)) if self._flattens else batch
         n, top = len(batch), self._layers[-1]
-        space = self._spaces.get(n) or self._new_space(n)
+        space = self._spaces.get(n) or self._new_workspace(n)
         check_width(batch, self._layers[0].w.shape[1])
         space.activities[0].tensor.copy_(batch.x)
         for layer, below, above in zip(self._layers, space.activities[:-1], space.activities[1:], strict=True):
@@ -121,38 +127,47 @@ class FusedBackPropagation(FlatObjective[Noise]):
         outputs = space.activities[-1].array
         return softmax_delta(outputs, top.weights.biases, labels, top.gradient.biases), space
 
-    def _delta_below(self, space: "_Workspace", number: int) -> None:
-        """δ of the layer below layer `number`, if there is one, and its sum over the batch."""
-        if number:
-            below, bias = space.deltas[number - 1], self._layers[number - 1].gradient.biases
-            self._layers[number].down(space.deltas[number].tensor, below.tensor)
-            self._delta(below.array, space.activities[number].array, self._keep, bias)
+    def _backward_through(self, space: "_Workspace", index: int) -> None:
+        """Backpropagate through layer `index` to get the previous layer's output and bias gradients, if it exists."""
+        if index:
+            below, bias = space.deltas[index - 1], self._layers[index - 1].gradient.biases
+            self._layers[index].down(space.deltas[index].tensor, below.tensor)
+            self._delta(below.array, space.activities[index].array, self._keep, bias)
 
-    def _cut(self, flat: Tensor) -> tuple[Tensor, ...]:
-        """The layers' parts of a flat tensor [P]."""
+    def _split_by_layer(self, flat: Tensor) -> tuple[Tensor, ...]:
+        """Split a flat tensor [P] into one view per layer."""
         return torch.split(flat, self._sizes)
 
-    def _new_space(self, n: int) -> "_Workspace":
+    def _new_workspace(self, n: int) -> "_Workspace":
         widths = [self._layers[0].w.shape[1], *(layer.w.shape[0] for layer in self._layers)]
         self._spaces[n] = _Workspace(n, widths, self._layers[0].w.dtype)
         return self._spaces[n]
 
 
 class SigmoidBackPropagation(FusedBackPropagation):
-    """Of logistic units alone."""
+    """Cross-entropy objective that trains an MLP with sigmoid activations, using fused CPU kernels.
+
+    Args:
+        network: Sigmoid MLP on the CPU, such as `models.mlp` or `DBN.classifier` builds.
+        precision: "bf16-mixed" runs matmuls in bfloat16 and keeps weights, biases, sums and updates in float32.
+        seed: Seed of the dropout noise until the first `start_epoch`.
+    """
 
     def __init__(self, network: nn.Module, *, precision: Precision = "float32", seed: int = 0) -> None:
         if not fits(network):
-            raise UsageError("the network is no stack of linear layers with sigmoids between: use BackPropagation.")
+            raise UsageError(
+                "SigmoidBackPropagation supports only a sequence of linear layers and sigmoids on the CPU. "
+                "Use BackPropagation for this network."
+            )
         super().__init__(network, precision=precision, seed=seed)
 
 
-def _unheard(_gradient: Tensor, _start: int, _stop: int) -> None:
-    """Nobody waits for parts."""
+def _ignore_ready(_gradient: Tensor, _start: int, _stop: int) -> None:
+    """Ignore the notification that a gradient slice is final."""
 
 
 class _Workspace:
-    """Memory for a step of `n` examples: activities of all layers from the input on, and δ of all layers above it."""
+    """Preallocated activations (including the input) and output gradients δ of all layers, for `n` examples."""
 
     def __init__(self, n: int, widths: list[int], dtype: torch.dtype) -> None:
         self.activities = [Memory(torch.zeros(n, width, dtype=dtype)) for width in widths]
@@ -161,32 +176,33 @@ class _Workspace:
 
 
 def fits(network: nn.Module) -> bool:
-    """Whether `SigmoidBackPropagation` can train `network`."""
+    """Return whether `SigmoidBackPropagation` can train `network`."""
     return units_of(network) is nn.Sigmoid and isinstance(next(network.children()), nn.Linear) and on_cpu(network)
 
 
 def on_cpu(network: nn.Module) -> bool:
-    """Whether all its parameters are."""
+    """Return whether all parameters of `network` are on the CPU."""
     return all(p.is_cpu for p in network.parameters())
 
 
 def units_of(network: nn.Module) -> type[nn.Module] | None:
-    """The hidden units of a network that `FusedBackPropagation` can train on the CPU; else None.
+    """Return the activation class of `network` if `FusedBackPropagation` supports its structure, otherwise None.
 
-    It can train a plain sequence (Flatten) Linear (units (Dropout) Linear)*, with one dropout below 1 for all, each
-    linear layer with weights and biases of its own, nothing frozen, and no hooks, which it would not call. A tanh of 0
-    does not tell whether it was dropped, so these two do not go together.
+    The network must be an `nn.Sequential` of the form `[Flatten] Linear (activation [Dropout] Linear)*`, with a single
+    dropout probability below 1. Each linear layer needs a bias and untied parameters. Nothing may be frozen or have
+    hooks, which the kernels would not call. Tanh cannot be combined with dropout, because an output of 0 does not show
+    whether the unit was dropped.
     """
     if type(network) is not nn.Sequential or not len(network):
         return None
     flattens = type(first := network[0]) is nn.Flatten and (first.start_dim, first.end_dim) == (1, -1)
     kinds = [type(module) for module in network][flattens:]
-    units = next((kind for kind in kinds if kind in _PASSES), nn.Sigmoid)
+    activation = next((kind for kind in kinds if kind in _KERNELS), nn.Sigmoid)
     dropouts = {module.p for module in network if isinstance(module, nn.Dropout)}
-    between = [units, nn.Dropout] if dropouts and units is not nn.Tanh else [units]
+    between = [activation, nn.Dropout] if dropouts and activation is not nn.Tanh else [activation]
     expected = [nn.Linear, *[*between, nn.Linear] * ((len(kinds) - 1) // (len(between) + 1))]
     biased = all(module.bias is not None for module in network if isinstance(module, nn.Linear))
     trained = all(p.requires_grad for p in network.parameters())
-    own = len(list(network.parameters())) == 2 * kinds.count(nn.Linear)  # it lists what is shared once
-    plain = own and biased and trained and not any(map(hooked, network.modules()))
-    return units if kinds == expected and len(dropouts) <= 1 and dropouts != {1.0} and plain else None
+    untied = len(list(network.parameters())) == 2 * kinds.count(nn.Linear)  # `parameters` lists tied parameters once.
+    plain = untied and biased and trained and not any(map(hooked, network.modules()))
+    return activation if kinds == expected and len(dropouts) <= 1 and dropouts != {1.0} and plain else None

@@ -1,7 +1,7 @@
-"""A weight matrix with its biases, and the gradient code that the objectives of dense layers and RBMs share.
+"""Matmul, gradient and SGD code for one weight matrix, shared by the fast MLP and RBM objectives.
 
-Both compute their activities with the matrix, and its gradient as one more product; so both need the matrix in the
-type of the products, and can have the update of the weights done on the way.
+Both kinds of objective compute their activations with the matrix, and its gradient with one more matmul. Both therefore
+need the matrix in the matmul dtype, and can fuse the weight update with the gradient computation.
 """
 
 import math
@@ -24,12 +24,12 @@ from anabranch.types import Batch
 
 
 class Block:
-    """A flat piece of memory [P] that holds a matrix and then biases.
+    """Views of a flat tensor [P] that holds a weight matrix followed by biases.
 
     Attributes:
-        weight: the matrix [out, in].
-        biases: [P - out · in], for kernels.
-        all: [P], for kernels.
+        weight: Weight matrix [out, in].
+        biases: Biases [P - out · in], as an array for the kernels.
+        all: Whole tensor [P], as an array for the kernels.
     """
 
     def __init__(self, flat: Tensor, shape: torch.Size) -> None:
@@ -38,19 +38,19 @@ class Block:
 
 
 class Layer:
-    """The weights of one layer, their gradient, and their update.
+    """Weights and gradient of one fully connected layer, with its matmuls and SGD update.
 
     Args:
-        weights: [P], of which the layer's parameters are views.
-        gradient: [P].
-        shape: of the matrix [out, in].
-        precision: bf16-mixed multiplies in bfloat16.
+        weights: Flat tensor [P] of which the layer's parameters are views.
+        gradient: Flat tensor [P] that receives the gradient.
+        shape: Shape [out, in] of the weight matrix.
+        precision: "bf16-mixed" runs the matmuls in bfloat16.
 
     Attributes:
-        weights: the layer's own, in the type of `weights`.
-        gradient: likewise.
-        w: [out, in] as the products take it; up to date after `refresh` and after `descend`.
-        number: makes kernels' scalars, for a Python float would turn their arithmetic into float64.
+        weights: Matrix and bias views of the flat weights.
+        gradient: Matrix and bias views of the flat gradient.
+        w: Weight matrix [out, in] in the matmul dtype. It is up to date after `refresh` and after `descend`.
+        number: NumPy scalar type for kernel arguments. A Python float would promote their arithmetic to float64.
     """
 
     def __init__(self, weights: Tensor, gradient: Tensor, shape: torch.Size, precision: Precision) -> None:
@@ -58,28 +58,28 @@ class Layer:
         self._mixed = precision == "bf16-mixed"
         self.w = torch.empty_like(self.weights.weight, dtype=torch.bfloat16) if self._mixed else self.weights.weight
         self._w_t, self._ways = self.w.t(), Ways.named(in_force(), self.w.dtype)
-        # The gradient as the product gives it.
+        # The matmul writes the weight gradient here, in the matmul dtype.
         self._product = torch.empty_like(self.w) if self._mixed else self.gradient.weight
         self._product_array, self._w_array = Memory(self._product.view(-1)).array, Memory(self.w.view(-1)).array
         self._velocity: tuple[Tensor, Block] | None = None
         self.number = self.weights.all.dtype.type
 
     def refresh(self, *, unchanged: bool = False) -> None:
-        """Take over the weights, unless they are `unchanged` since `descend`; and forget the biases' gradient."""
+        """Prepare a step: zero the bias gradients, and update the bfloat16 weights unless they are `unchanged`."""
         if self._mixed and not unchanged:
             self.w.copy_(self.weights.weight)
         self.gradient.biases.fill(0)
 
     def up(self, below: Tensor, out: Tensor) -> None:
-        """What units [rows, in] give those above [rows, out], without biases."""
+        """Write `below` [rows, in] times the transposed weight matrix to `out` [rows, out], without biases."""
         self._ways.up(below, self._w_t, out)
 
     def down(self, above: Tensor, out: Tensor) -> None:
-        """What units [rows, out] give those below [rows, in]."""
+        """Write `above` [rows, out] times the weight matrix to `out` [rows, in], without biases."""
         self._ways.down(above, self.w, out)
 
     def differentiate(self, above_t: Tensor, below: Tensor, scale: float = 1.0) -> None:
-        """The matrix's gradient, scale · above_t [out, rows] × below [rows, in]."""
+        """Set the gradient of the weight matrix to scale · above_t [out, rows] × below [rows, in]."""
         self._ways.across(above_t, below, self._product)
         if self._mixed:
             self.gradient.weight.copy_(self._product)
@@ -96,9 +96,10 @@ class Layer:
         scale: float = 1.0,
         cost: float = 0.0,
     ) -> None:
-        """An SGD step with the gradient as in `differentiate`, the biases' own, and an L2 `cost` on the matrix alone.
+        """Take an SGD step with the weight gradient scale · above_t × below and the stored bias gradients.
 
-        In the weights' own type the product is summed into `velocity` [P] itself.
+        The L2 penalty `cost` applies only to the weight matrix. Without mixed precision, the matmul accumulates
+        directly into `velocity` [P].
         """
         if self._velocity is None or self._velocity[0] is not velocity:
             self._velocity = velocity, Block(velocity, self.w.shape)
@@ -114,13 +115,13 @@ class Layer:
 
 
 def check_weight_cost(weight_cost: float) -> None:
-    """Refuse an L2 cost that is none."""
+    """Raise a `UsageError` if the L2 penalty coefficient is negative or not finite."""
     if not (math.isfinite(weight_cost) and weight_cost >= 0):
-        raise UsageError(f"the weight cost must be 0 or more, not {weight_cost}: try 0.0002.")
+        raise UsageError(f"The weight cost (L2 penalty) must be finite and 0 or more, not {weight_cost}. Try 0.0002.")
 
 
 class Factors(Protocol):
-    """What the gradient of the weights is made of: scale · h_t [hidden, rows] × v [rows, visible]."""
+    """Factors of an RBM's weight gradient, which is scale · h_t [hidden, rows] × v [rows, visible]."""
 
     h_t: Tensor
     v: Tensor
@@ -128,12 +129,12 @@ class Factors(Protocol):
 
 
 class RBMObjective(FlatObjective[Noise]):
-    """A loss whose parameters are those of an RBM, of which a subclass finds the factors of the weights' gradient."""
+    """Base class for CPU objectives on an RBM's parameters. Subclasses compute the factors of the weight gradient."""
 
     def __init__(self, rbm: RBM, *, weight_cost: float, precision: Precision, seed: int) -> None:
         check_weight_cost(weight_cost)
         if rbm.units not in ("bernoulli", "gaussian"):
-            raise UsageError(f"{rbm.units} units are trained by MaximumLikelihood: use that objective.")
+            raise UsageError(f"This objective does not support {rbm.units!r} visible units. Use MaximumLikelihood.")
         super().__init__(rbm, Noise(seed))
         self._weight_cost, self._linear = weight_cost, rbm.units == "gaussian"
         self._layer = Layer(self._weights, self._gradient, rbm.weight.shape, precision)
@@ -142,21 +143,21 @@ class RBMObjective(FlatObjective[Noise]):
         self._g_a, self._g_b = np.split(self._layer.gradient.biases, [rbm.visible])
 
     def gradient(self, batch: Batch) -> tuple[float, Tensor]:
-        """The mean loss over the batch, and its gradient [P]; the weight cost is in the gradient alone."""
+        """Return the mean loss over the batch and its gradient [P]. Only the gradient includes the L2 penalty."""
         loss, gradient, _ = self.gradient_and_factors(batch)
         return loss, gradient
 
     def gradient_and_factors(self, batch: Batch) -> tuple[float, Tensor, Sequence[SufficientFactors]]:
-        """As `gradient`, with the units of both phases, or what takes their place."""
+        """Return the loss, the gradient, and the hidden and visible matrices whose product is the weight gradient."""
         loss, factors = self._factors(batch)
         self._layer.differentiate(factors.h_t, factors.v, factors.scale)
         if self._weight_cost:
             self._layer.gradient.weight.add_(self._layer.weights.weight, alpha=self._weight_cost)
-        own = SufficientFactors(0, factors.h_t.t(), factors.v, factors.scale, self._weight_cost)
-        return loss, self._gradient, [own]
+        sufficient_factors = SufficientFactors(0, factors.h_t.t(), factors.v, factors.scale, self._weight_cost)
+        return loss, self._gradient, [sufficient_factors]
 
     def descend(self, batch: Batch, optimizer: FlatOptimizer, *, again: bool = False) -> float:
-        """One local step; under SGD the update is part of it."""
+        """Take one optimizer step and return the loss. An SGD update is fused with the gradient computation."""
         sgd = optimizer.momentum
         if sgd is None:
             return super().descend(batch, optimizer)
@@ -165,15 +166,13 @@ class RBMObjective(FlatObjective[Noise]):
         return loss
 
     def _down(self, hidden: Tensor, out: Tensor) -> None:
-        """What the hidden units [rows, hidden] give the visible ones [rows, visible]."""
+        """Write the input that `hidden` [rows, hidden] sends to the visible units to `out`, without biases."""
         self._layer.down(hidden, out)
         self._complete(out)
 
     @abstractmethod
     def _factors(self, batch: Batch, *, again: bool = False) -> tuple[float, Factors]:
-        """The loss, and what the gradient of the weights is made of; that of the biases is written.
+        """Write the bias gradients, and return the loss and the factors of the weight gradient.
 
-        Args:
-            batch: as for `gradient`.
-            again: as for `descend`.
+        `again` means that the weights are unchanged since the last `descend`.
         """

@@ -1,4 +1,4 @@
-"""The objective of a layer that is trained alone: the fast one on the CPU, the plain one on other devices."""
+"""Selection of the objective for layer-wise pretraining: fused kernels on the CPU, plain torch on other devices."""
 
 from anabranch.models.rbm import RBM
 from anabranch.objectives.base import Objective, Precision
@@ -21,7 +21,10 @@ def contrastive_divergence(
     centred: bool = False,
     temperatures: int = 1,
 ) -> Objective:
-    """Of `rbm`, where its weights are; the arguments are those of `ContrastiveDivergence` and `MaximumLikelihood`."""
+    """Return the contrastive divergence objective that suits the device and unit type of `rbm`.
+
+    `ContrastiveDivergence` and `MaximumLikelihood` document the arguments.
+    """
     if centred or temperatures > 1 or rbm.units in ("potts", "learnt-gaussian"):
         return MaximumLikelihood(
             rbm, k=k, chains=chains, temperatures=temperatures, centred=centred, weight_cost=weight_cost
@@ -43,7 +46,7 @@ def contrastive_divergence(
 
 
 def denoising(rbm: RBM, *, corruption: float, weight_cost: float, precision: Precision) -> Objective:
-    """Likewise, as of `DenoisingAutoencoder`."""
+    """Return the denoising autoencoder objective that suits the device of `rbm`. See `DenoisingAutoencoder`."""
     if rbm.weight.device.type == "cpu":
         return DenoisingAutoencoder(rbm, corruption=corruption, weight_cost=weight_cost, precision=precision)
     noise = TorchStates(rbm.weight.device)

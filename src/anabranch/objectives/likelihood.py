@@ -1,16 +1,16 @@
-"""The gradient of an RBM's log-likelihood for any visible units, with centring and parallel tempering.
+"""Log-likelihood gradient of an RBM with any type of visible units, with centering and parallel tempering.
 
-As `contrastive.py`, but the negative phase draws every unit, as the likelihood wants it.
+Unlike in `contrastive.py`, the negative phase samples every unit, as the likelihood gradient requires.
 
-Centring is Melchior, Fischer & Wiskott 2016, "How to center deep Boltzmann machines", in its form for the parameters of
-a plain RBM. Offsets μ and λ move a hundredth of the way to each batch's means of v and p(h | v); then
+Centering follows Melchior, Fischer & Wiskott 2016, "How to center deep Boltzmann machines", in its form for the
+parameters of an uncentered RBM. The offsets μ and λ move 1% of the way to each batch's means of v and p(h | v). Then
 
     ∇W = ⟨(h - λ)(v - μ)ᵀ⟩⁺ - ⟨(h - λ)(v - μ)ᵀ⟩⁻        ∇a = ⟨v⟩⁺ - ⟨v⟩⁻ - ∇Wᵀλ        ∇b = ⟨h⟩⁺ - ⟨h⟩⁻ - ∇W μ
 
-So the machine does not depend on the offsets, and workers whose offsets differ may average their weights.
+The model itself does not depend on the offsets, so workers with different offsets can average their weights.
 
-Deviations: μ begins at the first batch's mean. With a learnt variance the step of `a` is its gradient times σ², which
-keeps it bounded. Potts weights are not brought to a mean of 0 in each group, which their gradient has in any case.
+Deviations from the paper: μ starts at the first batch's mean. With a learned variance, the gradient of `a` is scaled by
+σ², which keeps it bounded. Potts weights are not centered within each group, as their gradient already has zero mean.
 """
 
 from collections.abc import Sequence
@@ -26,12 +26,21 @@ from anabranch.objectives.base import FlatObjective, check_width, number
 from anabranch.objectives.factors import SufficientFactors
 from anabranch.types import Batch
 
-SLIDING = 0.01
-_WATCHED = 16  # examples of a batch whose reconstruction is the loss: all would cost a fifth more
+OFFSET_RATE = 0.01
+_LOSS_EXAMPLES = 16  # The loss is measured on this number of examples. Reconstructing all would cost 20% more time.
 
 
 class MaximumLikelihood(FlatObjective[Gibbs]):
-    """CD-k; or with `chains`, PCD-k at so many `temperatures`. The rest is as of `ContrastiveDivergence`."""
+    """Approximate maximum likelihood training of an RBM with any type of visible units, by CD-k or PCD-k.
+
+    Args:
+        rbm: RBM whose parameters are trained in place.
+        k: Number of full Gibbs steps in the negative phase.
+        chains: Number of persistent chains. With 0, the chains start at the data (plain CD).
+        temperatures: Number of parallel tempering temperatures for each persistent chain.
+        centred: Whether to use the centered gradient (Melchior, Fischer & Wiskott 2016).
+        weight_cost: Coefficient of the L2 penalty on the weight matrix.
+    """
 
     def __init__(
         self,
@@ -49,27 +58,27 @@ class MaximumLikelihood(FlatObjective[Gibbs]):
         self._parts = views(self._gradient, list(rbm.parameters()))
         self._chains = rbm.weight.new_zeros(temperatures, chains, rbm.hidden)
         self._mu, self._lambda = torch.zeros_like(rbm.visible_bias), torch.full_like(rbm.hidden_bias, 0.5)
-        self._sliding = rbm.weight.new_ones(1)  # of μ
+        self._sliding = rbm.weight.new_ones(1)  # Update rate of μ. It is 1 for the first batch.
 
     def state(self) -> dict[str, Tensor]:
-        """The offsets, and the hidden states of the chains [temperatures · chains, hidden], if there are any."""
+        """Return the centering offsets and any persistent chains' hidden states [temperatures · chains, hidden]."""
         offsets = {"visible offsets": self._mu, "hidden offsets": self._lambda, "sliding": self._sliding}
         return offsets | ({"chains": self._chains.flatten(0, 1)} if self._chains.numel() else {})
 
     def gradient(self, batch: Batch) -> tuple[float, Tensor]:
-        """The squared reconstruction error of some examples, and the negative of the gradient [P]."""
+        """Return the squared reconstruction error of a few examples, and the negative log-likelihood's gradient [P]."""
         return self.gradient_and_factors(batch)[:2]
 
     def gradient_and_factors(self, batch: Batch) -> tuple[float, Tensor, Sequence[SufficientFactors]]:
-        """As `gradient`, with the units of both phases."""
+        """Return the loss, the gradient, and the hidden and visible matrices whose product is the weight gradient."""
         rbm, gibbs = self._rbm, self._noise
         check_width(batch, rbm.visible)
         v_plus = batch.x.to(rbm.weight.dtype)
         states = gibbs.binary(h_plus := gibbs.activation(v_plus))
-        loss = (v_plus[:_WATCHED] - rbm.visible_mean(states[:_WATCHED])).square_().sum(1).mean()
+        loss = (v_plus[:_LOSS_EXAMPLES] - rbm.visible_mean(states[:_LOSS_EXAMPLES])).square_().sum(1).mean()
         self._mu.lerp_(v_plus.mean(0), self._sliding)
-        self._lambda.lerp_(h_plus.mean(0), SLIDING)
-        self._sliding.fill_(SLIDING)
+        self._lambda.lerp_(h_plus.mean(0), OFFSET_RATE)
+        self._sliding.fill_(OFFSET_RATE)
         if len(self._chains) > 1:
             gibbs.base = rbm.field_for(self._mu)
         for _ in range(self._k):
@@ -80,7 +89,10 @@ class MaximumLikelihood(FlatObjective[Gibbs]):
         return number(loss), self._gradient, [SufficientFactors(0, h, v, 1.0, self._weight_cost)]
 
     def _differentiate(self, v: Tensor, h: Tensor, signs: Tensor) -> None:
-        """From the units of both phases, each row with its weight in ⟨·⟩⁻ - ⟨·⟩⁺; they become the factors of ∇W."""
+        """Write the gradient, given the visible and hidden activations `v` and `h` of both phases.
+
+        `signs` holds each row's weight in ⟨·⟩⁻ - ⟨·⟩⁺. `v` and `h` are overwritten with the factors of ∇W.
+        """
         rbm, (g_weight, g_visible, g_hidden, *g_variance) = self._rbm, self._parts
         g_visible.copy_(signs @ v)
         g_hidden.copy_(signs @ h)
@@ -101,9 +113,9 @@ class MaximumLikelihood(FlatObjective[Gibbs]):
 
 @torch.no_grad()
 def start_at(rbm: RBM, mean: Tensor, *, centred: bool) -> None:
-    """Give the visible units the data's `mean` [visible] by their biases (Hinton's guide, section 8)."""
+    """Initialize the biases so that the visible units have the data's `mean` [visible] (Hinton 2010, section 8)."""
     field = rbm.field_for(mean)
-    if centred:  # those biases are the centred machine's, at μ = mean and λ = 1/2
+    if centred:  # Convert the biases of a centered RBM with μ = mean and λ = 1/2 to uncentered ones.
         field = field - rbm.weight.sum(0) / 2
         rbm.hidden_bias.copy_(-rbm.weight @ mean)
     rbm.visible_bias.copy_(field * rbm.variance)

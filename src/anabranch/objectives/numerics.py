@@ -1,4 +1,4 @@
-"""Precision and random noise of the objectives."""
+"""Precision settings and RNGs of the objectives."""
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -21,12 +21,12 @@ _DEVICE = torch.device("cpu")
 
 @dataclass(frozen=True)
 class Numerics:
-    """What follows from the precision, as one value.
+    """Numerical settings of a run: precision, device and CPU matmul implementation.
 
     Attributes:
-        precision: of the arithmetic.
-        device: of the weights, and of all that meets them.
-        products: the ways to multiply on the CPU.
+        precision: Floating-point precision of training.
+        device: Device of the weights and of all tensors that are combined with them.
+        products: Name of the matmul implementations to use on the CPU.
     """
 
     precision: Precision = "float32"
@@ -35,19 +35,19 @@ class Numerics:
 
     @property
     def weights(self) -> torch.dtype:
-        """Of weights and gradients, and of what a network is given."""
+        """Data type of weights, gradients and network inputs."""
         return weight_dtype(self.precision)
 
     @property
     def patterns(self) -> torch.dtype:
-        """In which an RBM's patterns are kept."""
+        """Data type of matmul operands. RBM training data is stored in this dtype."""
         return pattern_dtype(self.precision)
 
     @contextmanager
     def in_force(self) -> Iterator[None]:
-        """Have the CPU multiply by `products`; a GPU in float32 as it is, or with rounded factors under tf32.
+        """Apply the settings for a block: select the CPU matmul implementation, or turn TF32 on or off on a GPU.
 
-        Left alone torch rounds those of convolutions.
+        TF32 is turned off explicitly for other precisions, because torch uses it for convolutions by default.
         """
         if self.device.type != "cuda":
             with using(self.products):
@@ -60,29 +60,29 @@ class Numerics:
 FLOAT32 = Numerics()
 
 
-# Where an objective's chance comes from: on the CPU our own words, on another device what torch draws there.
-
-
-_GOLDEN_GAMMA = 0x9E3779B97F4A7C15  # the increment of SplitMix64
+_GOLDEN_GAMMA = 0x9E3779B97F4A7C15  # Increment of SplitMix64.
 
 
 class States(Seeded, Protocol):
-    """An explicit stream of chance, which decides binary states."""
+    """RNG that samples the binary states of RBM units."""
 
     def drawn(self, probability: Tensor, place: Place = ALL) -> Tensor:
-        """Binary states of `probability` [rows, units], in its dtype; of a layer with units before and after these."""
+        """Sample 0/1 values with the shape [rows, units] and dtype of `probability`.
+
+        For a sharded layer, `place` gives the number of units before and after this shard.
+        """
         ...
 
 
-class OwnStates(Noise):
-    """Those of our kernels, to the bit."""
+class KernelSampler(Noise):
+    """Bernoulli sampler whose results are bitwise identical to those of the fused CPU kernels."""
 
     def drawn(self, probability: Tensor, place: Place = ALL) -> Tensor:
         return threshold_states(probability, self, place)
 
 
-class TorchStates:
-    """Those of a generator on `device`: nothing is copied there, and nobody waits."""
+class TorchSampler:
+    """Bernoulli sampler that uses a `torch.Generator` on `device`, which avoids copies and device syncs."""
 
     def __init__(self, device: torch.device, seed: int = 0) -> None:
         self._generator = torch.Generator(device)
@@ -92,19 +92,23 @@ class TorchStates:
         self._generator.manual_seed(seed)
 
     def get_state(self) -> Tensor:
-        """Where the stream stands, in bytes."""
+        """Return the generator's state as a byte tensor."""
         return self._generator.get_state()
 
     def set_state(self, state: Tensor) -> None:
-        """Go on from there."""
+        """Restore a generator state that `get_state` returned."""
         self._generator.set_state(state)
 
     def drawn(self, probability: Tensor, place: Place = ALL) -> Tensor:
         if place == ALL:
             return bernoulli(probability, self._generator)
         (rows, units), (before, after) = probability.shape, place
-        chance = probability.new_empty(rows, before + units + after).uniform_(generator=self._generator)
-        return (chance[:, before : before + units] < probability).to(probability.dtype)
+        uniform = probability.new_empty(rows, before + units + after).uniform_(generator=self._generator)
+        return (uniform[:, before : before + units] < probability).to(probability.dtype)
+
+
+OwnStates = KernelSampler  # deprecated
+TorchStates = TorchSampler  # deprecated
 
 
 class _SeedSequence:
@@ -128,9 +132,9 @@ class _SeedSequence:
 
 
 class ModuleNoise:
-    """One worker's random numbers for a module that draws from the global generators of torch, NumPy or Python.
+    """Per-worker RNG state for a module that draws from the global generators of torch, NumPy or Python.
 
-    Torch's generators continue from one `in_force` block to the next. NumPy's and Python's are seeded for each block,
+    Torch's generators continue from one `activate` block to the next. NumPy's and Python's are seeded for each block,
     which is much cheaper than saving their states.
     """
 
@@ -140,14 +144,14 @@ class ModuleNoise:
         self.seed(seed)
 
     def seed(self, seed: int) -> None:
-        """Start the stream of `seed`."""
+        """Restart all of this worker's RNG states from `seed`."""
         self._seeds.seed(seed)
         self._states: Sequence[Tensor] = [
-            torch.Generator(own.device).manual_seed(seed).get_state() for own in self._generators
+            torch.Generator(generator.device).manual_seed(seed).get_state() for generator in self._generators
         ]
 
     def streams(self) -> list[Stream]:
-        """Return the streams that a checkpoint must hold: torch's, then the seeds for NumPy and Python.
+        """Return the RNG streams that a checkpoint must hold: torch's, then the seeds for NumPy and Python.
 
         They are separate because older checkpoints hold only the first.
         """
@@ -159,13 +163,13 @@ class ModuleNoise:
 
     def set_state(self, state: Tensor) -> None:
         """Restore the state of torch's generators."""
-        self._states = [part.clone() for part in torch.split(state, [len(own) for own in self._states])]
+        self._states = [part.clone() for part in torch.split(state, [len(current) for current in self._states])]
 
     @contextmanager
     def in_force(self) -> Iterator[None]:
-        """Make the global generators draw from this stream for a block, and restore them afterwards."""
+        """Load this worker's RNG state into the global generators for a block, and restore them afterwards."""
         with private_generators(self._seeds.next(), self._device):
             for generator, state in zip(self._generators, self._states, strict=True):
                 generator.set_state(state)
             yield
-            self._states = [own.get_state() for own in self._generators]
+            self._states = [generator.get_state() for generator in self._generators]

@@ -1,4 +1,4 @@
-"""What a network's outputs mean, the loss that goes with it, and the objective that computes it fastest."""
+"""Loss functions for each type of output layer, and selection of the fastest objective for a network."""
 
 from collections.abc import Sequence
 from typing import Literal
@@ -19,11 +19,12 @@ from anabranch.objectives.wrapped import Penalised, Wrapped
 from anabranch.optim import FlatOptimizer
 from anabranch.types import Batch
 
-# Fused back-propagation for a user's stack of layers, which gives way to autograd once a layer is frozen.
-
 
 class FusedUntilFrozen(Wrapped):
-    """Two objectives on the weights of `network`. The `fused` one trains all layers, so it cannot skip frozen ones."""
+    """Objective that uses fused kernels while all layers of `network` are trainable, and autograd otherwise.
+
+    The `fused` objective always updates all layers, so the `general` one takes over once a layer is frozen.
+    """
 
     def __init__(self, fused: Objective, general: Objective, network: nn.Module) -> None:
         super().__init__(general)
@@ -42,12 +43,12 @@ class FusedUntilFrozen(Wrapped):
         return self._active.descend(batch, optimizer, again=again)
 
     def start_epoch(self, seed: int) -> None:
-        """Seed the noise of both objectives."""
+        """Seed the RNGs of both the fused and the autograd objective."""
         super().start_epoch(seed)
         self._fused.start_epoch(seed)
 
     def streams(self) -> Sequence[Stream]:
-        """Return the random streams of both objectives."""
+        """Return the RNGs of both the fused and the autograd objective."""
         return [*self._fused.streams(), *super().streams()]
 
     @property
@@ -56,21 +57,24 @@ class FusedUntilFrozen(Wrapped):
 
 
 Outputs = Literal["softmax", "logistic", "linear"]
-"""softmax: one class of all. logistic: each class for itself, as in Dziwulski's document, equation 2.8.
-linear: numbers, of a regression."""
+"""Type of output layer.
+
+"softmax" predicts exactly one class. "logistic" predicts each class independently, as in equation 2.8 of Dziwulski's
+document. "linear" is for regression.
+"""
 
 
 def logistic_loss(logits: Tensor, labels: Tensor) -> Tensor:
-    """The cross-entropy of logistic units [batch, classes]: summed over classes, mean over m.
+    """Return the binary cross-entropy of `logits` [batch, classes], summed over classes and averaged over the batch.
 
-    The targets are one-hot `labels` [batch], or `labels` [batch, classes] of zeros and ones themselves.
+    `labels` holds either class indices [batch], which are one-hot encoded, or zeros and ones [batch, classes].
     """
     target = (labels if labels.dim() > 1 else F.one_hot(labels, logits.shape[1])).to(logits.dtype)
     return F.binary_cross_entropy_with_logits(logits, target, reduction="sum") / len(logits)
 
 
 def squared_loss(outputs: Tensor, targets: Tensor) -> Tensor:
-    """Half the mean squared error of [batch, outputs], as scikit-learn has it."""
+    """Return half the mean squared error of `outputs` [batch, outputs], as in scikit-learn."""
     return F.mse_loss(outputs, targets) / 2
 
 
@@ -78,21 +82,24 @@ LOSSES: dict[Outputs, Loss] = {"softmax": F.cross_entropy, "logistic": logistic_
 
 
 def with_weights(labels: Tensor, weights: Tensor) -> Tensor:
-    """`labels` [n] or [n, k] with a last column of `weights` [n], scaled to a mean of 1: so they travel together."""
+    """Append the sample `weights` [n], scaled to a mean of 1, to `labels` [n] or [n, k] as a last column.
+
+    This keeps each weight with its label through shuffling and sharding.
+    """
     return torch.column_stack([labels.double(), weights / weights.mean()])
 
 
 def weighted_loss(kind: Outputs, outputs: Tensor, weighted: Tensor) -> Tensor:
-    """The mean of each example's loss times its weight, for labels `with_weights`."""
+    """Return the mean of the weighted per-example losses. `weighted` holds the labels, then a column of weights."""
     labels, weights = weighted[:, :-1], weighted[:, -1]
     if kind == "linear":
-        each = (outputs - labels).square().mean(1) / 2
+        losses = (outputs - labels).square().mean(1) / 2
     elif kind == "softmax":
-        each = F.cross_entropy(outputs, labels[:, 0].long(), reduction="none")
+        losses = F.cross_entropy(outputs, labels[:, 0].long(), reduction="none")
     else:
         target = labels if labels.shape[1] > 1 else F.one_hot(labels[:, 0].long(), outputs.shape[1]).to(outputs.dtype)
-        each = F.binary_cross_entropy_with_logits(outputs, target, reduction="none").sum(1)
-    return (each * weights).mean()
+        losses = F.binary_cross_entropy_with_logits(outputs, target, reduction="none").sum(1)
+    return (losses * weights).mean()
 
 
 def back_propagation(
@@ -105,34 +112,37 @@ def back_propagation(
     loss: Loss | None = None,
     freezable: bool = False,
 ) -> Objective:
-    """The cross-entropy of `network`, by the fast objective if it can compute it, else by torch's differentiation.
+    """Return the fastest backpropagation objective for `network`: fused CPU kernels if possible, otherwise autograd.
 
     Args:
-        network: [batch, inputs] to logits [batch, classes], or to what `loss` takes.
-        outputs: what the logits are.
-        penalty: λ of `Penalised`; none where it is 0.
-        precision: of the arithmetic.
-        seed: of the network's noise until the first `start_epoch`.
-        loss: in place of the cross-entropy.
-        freezable: whether a callback may freeze some of the network's parameters.
+        network: Module that maps [batch, inputs] to logits [batch, classes], or to the outputs that `loss` expects.
+        outputs: Type of output layer, which selects the default loss.
+        penalty: Coefficient λ of the L2 penalty, see `Penalised`. 0 disables the penalty.
+        precision: Floating-point precision of training.
+        seed: Seed of the network's random numbers until the first `start_epoch`.
+        loss: Loss function to use instead of the default for `outputs`.
+        freezable: Whether a callback may freeze some of the network's parameters.
     """
-    own = LOSSES[outputs] if loss is None else loss  # a module with a length may count as false
+    loss_fn = LOSSES[outputs] if loss is None else loss  # A loss module that defines `__len__` may be falsy.
     if isinstance(network, SplitNetwork):
-        objective: Objective = SplitBackPropagation(network, loss=own, precision=precision, seed=seed)
+        objective: Objective = SplitBackPropagation(network, loss=loss_fn, precision=precision, seed=seed)
         return Penalised(objective, network, penalty, network.squares) if penalty else objective
     if loss is None and outputs == "softmax" and fits(network):
         objective = SigmoidBackPropagation(network, precision=precision, seed=seed)
-    elif loss is None and outputs == "softmax" and _is_fused(network):
+    elif loss is None and outputs == "softmax" and _should_fuse(network):
         objective = FusedBackPropagation(network, precision=precision, seed=seed)
     else:
-        through = faster(network, precision)
-        objective = BackPropagation(network, loss=own, precision=precision, seed=seed, through=through)
+        forward = faster(network, precision)
+        objective = BackPropagation(network, loss=loss_fn, precision=precision, seed=seed, forward=forward)
     if freezable and isinstance(objective, FusedBackPropagation):
         objective = FusedUntilFrozen(objective, BackPropagation(network, precision=precision, seed=seed), network)
     return Penalised(objective, network, penalty) if penalty else objective
 
 
-def _is_fused(network: nn.Module) -> bool:
-    """Not where a dropout was switched off by its mode, which fused passes do not heed."""
+def _should_fuse(network: nn.Module) -> bool:
+    """Return whether to train `network` with `FusedBackPropagation`.
+
+    The fused kernels always apply dropout, so they are not used if only some submodules are in evaluation mode.
+    """
     one_mode = len({module.training for module in network.modules()}) == 1
     return in_force() != PLAIN and one_mode and units_of(network) is not None and on_cpu(network)

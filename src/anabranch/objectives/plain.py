@@ -1,8 +1,8 @@
-"""Contrastive divergence as its equations say it, a line each: what the fast one is tested against.
+"""Reference implementations of contrastive divergence and the denoising autoencoder in plain torch operations.
 
-It allocates as it goes and knows nothing of caches; for the same seed it draws the same noise as the fast one, so that
-both give the same statistics up to rounding. On other devices than the CPU, which have no kernels of ours, it takes the
-place of the fast one, with noise that is drawn there.
+The fast CPU implementations are tested against these. With the same seed, both draw the same random numbers, so their
+gradients agree up to rounding. The reference implementations are also used on devices other than the CPU, which have no
+fused kernels. There they draw their random numbers on the device.
 """
 
 from collections.abc import Sequence
@@ -20,7 +20,11 @@ from anabranch.types import Batch
 
 
 class PlainContrastiveDivergence(FlatObjective[States]):
-    """As `ContrastiveDivergence`, on any device; `noise` is drawn as by that one unless given."""
+    """Contrastive divergence for an RBM in plain torch operations, on any device.
+
+    It takes the arguments of `ContrastiveDivergence`, and `noise`, the sampler of binary states. The default sampler
+    draws the same random numbers as `ContrastiveDivergence`.
+    """
 
     def __init__(
         self,
@@ -29,7 +33,8 @@ class PlainContrastiveDivergence(FlatObjective[States]):
         k: int = 1,
         chains: int = 0,
         sampled: bool = False,
-        watched: bool = True,
+        track_reconstruction: bool = True,
+        watched: bool = True,  # deprecated
         weight_cost: float = 0.0,
         precision: Precision = "float32",
         seed: int = 0,
@@ -37,17 +42,18 @@ class PlainContrastiveDivergence(FlatObjective[States]):
     ) -> None:
         super().__init__(rbm, noise or OwnStates(seed))
         self._rbm, self._k, self._weight_cost = rbm, k, weight_cost
-        self._sampled, self._watched = sampled, watched or not chains
+        track_reconstruction = track_reconstruction and watched  # deprecated
+        self._sampled, self._watched = sampled, track_reconstruction or not chains
         self._products = torch.bfloat16 if precision == "bf16-mixed" else rbm.weight.dtype
         self._g_weight, self._g_visible, self._g_hidden = views(self._gradient, list(rbm.parameters()))
         self._chains = rbm.weight.new_zeros(chains, len(rbm.weight))
 
     def state(self) -> dict[str, Tensor]:
-        """The hidden states of the persistent chains [chains, hidden], if there are any."""
+        """Return the hidden states of the persistent chains [chains, hidden], if there are any."""
         return {"chains": self._chains} if len(self._chains) else {}
 
     def gradient(self, batch: Batch) -> tuple[float, Tensor]:
-        """The loss, and the negative of the contrastive divergence statistics [P]."""
+        """Return the loss and the gradient [P], which is the negative of the contrastive divergence update."""
         rbm, n = self._rbm, len(batch)
         weight = rbm.weight.to(self._products)
         v_plus = batch.x.to(rbm.weight.dtype)
@@ -56,7 +62,7 @@ class PlainContrastiveDivergence(FlatObjective[States]):
         if len(self._chains):
             v_minus, h_minus = self._persistent_phase(weight)
         else:
-            v_minus, h_minus = self._negative_phase(self._drawn(reconstruction), weight)
+            v_minus, h_minus = self._negative_phase(self._maybe_sample(reconstruction), weight)
         m = len(v_minus)
         self._correlate(h_plus, v_plus, h_minus, v_minus)
         self._g_weight.add_(rbm.weight, alpha=self._weight_cost)
@@ -67,7 +73,7 @@ class PlainContrastiveDivergence(FlatObjective[States]):
         return number(self._g_visible.square().sum() + self._g_hidden.square().sum()), self._gradient
 
     def gradient_and_factors(self, batch: Batch) -> tuple[float, Tensor, Sequence[SufficientFactors]]:
-        """As `gradient`, with the units of both phases."""
+        """Return the loss, the gradient, and the hidden and visible matrices whose product is the weight gradient."""
         loss, gradient = self.gradient(batch)
         h, v, scale = self._correlated
         return loss, gradient, [SufficientFactors(0, h, v, scale, self._weight_cost)]
@@ -75,24 +81,24 @@ class PlainContrastiveDivergence(FlatObjective[States]):
     def _negative_phase(self, v: Tensor, weight: Tensor) -> tuple[Tensor, Tensor]:
         h = self._up(v, weight)
         for _ in range(self._k - 1):
-            v = self._drawn(self._down(self._noise.drawn(h, self._rbm.place), weight))
+            v = self._maybe_sample(self._down(self._noise.drawn(h, self._rbm.place), weight))
             h = self._up(v, weight)
         return v, h
 
     def _persistent_phase(self, weight: Tensor) -> tuple[Tensor, Tensor]:
         for _ in range(self._k):
-            v = self._drawn(self._down(self._chains, weight))
+            v = self._maybe_sample(self._down(self._chains, weight))
             h = self._up(v, weight)
             self._chains.copy_(self._noise.drawn(h, self._rbm.place))
         return v, h
 
-    def _drawn(self, v: Tensor) -> Tensor:
+    def _maybe_sample(self, v: Tensor) -> Tensor:
         return self._noise.drawn(v) if self._sampled else v
 
     def _correlate(self, h_plus: Tensor, v_plus: Tensor, h_minus: Tensor, v_minus: Tensor) -> None:
-        """⟨h v⟩⁻ - ⟨h v⟩⁺ as one product over both phases, so that bfloat16 rounds the difference, not its terms."""
+        """Write the weight gradient ⟨h v⟩⁻ - ⟨h v⟩⁺ with one matmul, so that bfloat16 rounds only the difference."""
         m, n = len(h_minus), len(h_plus)
-        # Whole numbers, for bfloat16 would round 1/m and 1/n each on its own.
+        # Scale by integers, because bfloat16 would round 1/m and 1/n differently.
         h = torch.cat([h_minus * n, h_plus * -m]).to(self._products)
         v = torch.cat([v_minus, v_plus]).to(self._products)
         self._g_weight.copy_(h.t() @ v).div_(m * n)
@@ -102,8 +108,8 @@ class PlainContrastiveDivergence(FlatObjective[States]):
         return torch.sigmoid_(self._activation(v, weight.t(), self._rbm.hidden_bias))
 
     def _down(self, h: Tensor, weight: Tensor) -> Tensor:
-        found = self._rbm.complete((h.to(weight.dtype) @ weight).to(h.dtype))
-        activation = found.add_(self._rbm.visible_bias)
+        visible_input = self._rbm.complete((h.to(weight.dtype) @ weight).to(h.dtype))
+        activation = visible_input.add_(self._rbm.visible_bias)
         return activation.sigmoid_() if self._rbm.units == "bernoulli" else activation
 
     def _activation(self, x: Tensor, weight: Tensor, bias: Tensor) -> Tensor:
@@ -113,7 +119,7 @@ class PlainContrastiveDivergence(FlatObjective[States]):
 
 
 class PlainDenoisingAutoencoder(FlatObjective[States]):
-    """As `DenoisingAutoencoder`, with `noise` that leaves values out."""
+    """Denoising autoencoder objective in plain torch operations, on any device. `noise` samples the corruption mask."""
 
     def __init__(
         self,
@@ -130,23 +136,23 @@ class PlainDenoisingAutoencoder(FlatObjective[States]):
         self._g_weight, self._g_visible, self._g_hidden = views(self._gradient, list(rbm.parameters()))
 
     def gradient(self, batch: Batch) -> tuple[float, Tensor]:
-        """The mean loss over the batch, and its gradient [P]; the weight cost is in the gradient alone."""
+        """Return the mean loss over the batch and its gradient [P]. Only the gradient includes the L2 penalty."""
         rbm, n = self._rbm, len(batch)
         x, w = batch.x.to(rbm.weight.dtype), rbm.weight
         corrupted = x * self._noise.drawn(torch.full_like(x, self._keep))
-        h = torch.sigmoid(self._product(corrupted, w.t()) + rbm.hidden_bias)
-        y = rbm.complete(self._product(h, w)) + rbm.visible_bias
+        h = torch.sigmoid(self._matmul(corrupted, w.t()) + rbm.hidden_bias)
+        y = rbm.complete(self._matmul(h, w)) + rbm.visible_bias
         if rbm.units == "bernoulli":
             z, loss = torch.sigmoid(y), F.binary_cross_entropy_with_logits(y, x, reduction="sum")
         else:
             z, loss = y, (y - x).square_().sum() / 2
         delta_z = (z - x) / n
-        delta_h = self._product(delta_z, w.t()) * h * (1 - h)
-        self._g_weight.copy_(self._product(h.t(), delta_z)).add_(self._product(delta_h.t(), corrupted))
+        delta_h = self._matmul(delta_z, w.t()) * h * (1 - h)
+        self._g_weight.copy_(self._matmul(h.t(), delta_z)).add_(self._matmul(delta_h.t(), corrupted))
         self._g_weight.add_(w, alpha=self._weight_cost)
         torch.sum(delta_z, 0, out=self._g_visible)
         torch.sum(delta_h, 0, out=self._g_hidden)
         return number(loss) / n, self._gradient
 
-    def _product(self, left: Tensor, right: Tensor) -> Tensor:
+    def _matmul(self, left: Tensor, right: Tensor) -> Tensor:
         return (left.to(self._products) @ right.to(self._products)).to(left.dtype)

@@ -21,15 +21,15 @@ def share_module_tensors(comm: Communicator, module: nn.Module) -> None:
 
 
 def share_state(comm: Communicator, state: ModuleState, examples: int | None = None, *, pool: bool = False) -> None:
-    """Give all ranks the same `state`. Collective.
+    """Synchronize a module's buffers, extra state and frozen parameters across ranks. Collective.
 
     Args:
-        comm: The ranks.
-        state: This rank's state.
-        examples: How many examples this rank has trained on since the last call. Parameters that were frozen since
-            then are averaged, and the rest comes from the first rank that has trained. With None on all ranks,
+        comm: Communicator of the ranks to synchronize.
+        state: This rank's module state.
+        examples: Number of examples that this rank has trained on since the last call. Parameters that were frozen
+            since then are averaged, and the rest comes from the first rank that has trained. With None on all ranks,
             everything comes from rank 0.
-        pool: Whether running means and variances become those of all ranks' examples.
+        pool: Whether to combine running means and variances over the examples of all ranks.
     """
     if comm.size == 1:
         return
@@ -63,10 +63,10 @@ def _pool(
     reference: Mapping[str, Tensor],
     weight: float,
 ) -> dict[str, Tensor]:
-    """Return the means and variances named in `pairs` for the mixture of all ranks, in which this one has `weight`.
+    """Combine the running means and variances named in `pairs` over all ranks. This rank contributes with `weight`.
 
-    A variance includes that between the ranks' means, which is large if they see different classes. Sums are taken of
-    the differences from `reference`, so that values that all ranks agree on keep their bits.
+    Each variance includes the variance between the ranks' means, which is large if they see different classes. The sums
+    are over differences from `reference`, so that values on which all ranks agree stay bitwise identical.
     """
     if not pairs:
         return {}

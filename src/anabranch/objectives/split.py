@@ -1,7 +1,8 @@
-"""Back-propagation through a network that spans several ranks.
+"""Backpropagation through a network that is sharded across several ranks.
 
-A minibatch goes up in microbatches, and then back in the reverse order, as GPipe has it (Huang et al. 2019): where each
-rank has layers of its own, one computes a microbatch while the next one has the one before it. All count in one update.
+As in GPipe (Huang et al. 2019), a minibatch runs forward in microbatches, which then run backward in reverse order.
+Under pipeline parallelism, one rank computes a microbatch while the next rank computes the previous one. All
+microbatches contribute to one update.
 
     rank 0   ↑1 ↑2 ↑3 ↑4 .  .  .  .  ↓4 ↓3 ↓2 ↓1
     rank 1   .  ↑1 ↑2 ↑3 ↑4 ↓4 ↓3 ↓2 ↓1 .  .  .
@@ -24,18 +25,13 @@ from anabranch.types import Batch
 
 
 class SplitBackPropagation(BackPropagation):
-    """As `BackPropagation`, of a rank's part: its weights are those that it holds. Every rank of the replica calls it.
+    """Backpropagation objective for one rank's shard of a model-parallel network.
 
-    Dropout draws on each rank for itself.
+    `weights` holds only this rank's parameters. All ranks of a replica must compute gradients together. Each rank draws
+    its own dropout masks. `BackPropagation` documents the other arguments.
 
     Attributes:
-        network: this rank's part.
-
-    Args:
-        network: the same.
-        loss: as of `BackPropagation`.
-        precision: likewise.
-        seed: likewise.
+        network: This rank's shard of the network.
     """
 
     def __init__(
@@ -49,95 +45,100 @@ class SplitBackPropagation(BackPropagation):
         super().__init__(network, loss=loss, precision=precision, seed=derive_seed(seed, network.comm.rank))
         self.network = network
         self._shared = network.shared()
-        looking = network.plan.lookers
-        self._speaker = None if all(looking) else looking.index(True)
+        sees_outputs = network.plan.lookers
+        self._loss_root = None if all(sees_outputs) else sees_outputs.index(True)
 
     def start_epoch(self, seed: int) -> None:
-        """Seed the noise of the coming epoch, another one on each rank."""
+        """Seed the module's random numbers for the next epoch, with a different seed on each rank."""
         super().start_epoch(derive_seed(seed, self.network.comm.rank))
 
     def length(self, x: Tensor) -> Tensor:
-        """Of a vector of which every rank has its part. Collective."""
+        """Return the L2 norm of a vector that is sharded like the weights, given this rank's shard `x`. Collective."""
         return self.network.squares(x).sqrt().to(x)
 
     def state(self) -> dict[str, Tensor]:
-        """The buffers, by their names in the whole network if the layer is not cut: later another rank may have it."""
-        names = self._whole_names()
+        """Return this rank's buffers, keyed by their names in the full network if their layer is not sharded.
+
+        With these names, a resumed run can assign the layer to a different rank.
+        """
+        names = self._full_network_names()
         return {names.get(name, name): tensor for name, tensor in super().state().items()}
 
     def load_state(self, tensors: Mapping[str, Tensor]) -> None:
-        """Restore this rank's entries of a state that may hold those of the other parts, too."""
-        names = self._whole_names()
+        """Restore this rank's entries of `tensors`, which may also hold the state of other ranks' shards."""
+        names = self._full_network_names()
         stored = {name: names.get(name, name) for name in super().state()}
         super().load_state({name: tensors[key] for name, key in stored.items() if key in tensors})
 
-    def _whole_names(self) -> dict[str, str]:
+    def _full_network_names(self) -> dict[str, str]:
         """Map the names of this rank's buffers to their names in the whole network."""
         names = {id(buffer): name for name, buffer in self.network.whole_buffers().items()}
         return {name: names[id(tensor)] for name, tensor in super().state().items() if id(tensor) in names}
 
     def gradient_in_parts(self, batch: Batch, ready: Ready) -> tuple[float, Tensor]:
-        """As `gradient`; all of it is final at the end."""
+        """Return the loss and gradient, calling `ready` once at the end for the whole gradient."""
         return Objective.gradient_in_parts(self, batch, ready)
 
     def gradient_and_factors(self, batch: Batch) -> tuple[float, Tensor, Sequence[SufficientFactors]]:
-        """As `gradient`: microbatches and parts of layers have factors that nobody collects."""
+        """Return the loss and gradient with no sufficient factors, which model parallelism does not collect."""
         return Objective.gradient_and_factors(self, batch)
 
     def part(self) -> Part:
-        """The layers that are here."""
-        number, module, worked = self.network.own_layers()
-        own = self.network.plan.stages[number]
-        return Layers(self, module, number, self.network.comm, (own.wanted.shape, own.held.shape), worked)
+        """Return the layers of this rank's pipeline stage."""
+        index, module, on_pass = self.network.own_layers()
+        stage = self.network.plan.stages[index]
+        return Layers(self, module, index, self.network.comm, (stage.wanted.shape, stage.held.shape), on_pass)
 
     def _differentiate(self, batch: Batch) -> float:
-        """The mean loss; its gradient is left with the parameters."""
+        """Run all microbatches forward and backward, leave the gradients in `.grad`, and return the mean loss."""
         if batch.y is None:
-            raise UsageError("back-propagation needs labels, but the data have none: give labels, or train a DBN only.")
+            raise UsageError("Backpropagation needs labels, but the data has none. Add labels, or only pretrain a DBN.")
         network = self.network
         network.train()
         for parameter in self._parameters:
             parameter.grad = None
-        parts = batch.split(min(network.microbatches, len(batch)))
+        microbatches = batch.split(min(network.microbatches, len(batch)))
         loss = self._weights.new_zeros(())
         with torch.enable_grad():
-            # The last one comes back first, so that to compute it again would spare nothing.
+            # The last microbatch runs backward first, so recomputing its activations would save no memory.
             passages = [
-                network.ahead(part.x, self._computing, keep=part is parts[-1] or not network.recompute)
-                for part in parts
+                network.ahead(
+                    microbatch.x, self._forward_context, keep=microbatch is microbatches[-1] or not network.recompute
+                )
+                for microbatch in microbatches
             ]
             while passages:
-                passage, part = passages.pop(), parts.pop()
+                passage, microbatch = passages.pop(), microbatches.pop()
                 if passage.outputs is not None:
-                    assert part.y is not None
+                    assert microbatch.y is not None
                     with self._noise.in_force():
-                        own = self._loss(passage.outputs, part.y) * (len(part) / len(batch))
-                        torch.autograd.backward(own)
-                    loss += own.detach()
+                        microbatch_loss = self._loss(passage.outputs, microbatch.y) * (len(microbatch) / len(batch))
+                        torch.autograd.backward(microbatch_loss)
+                    loss += microbatch_loss.detach()
                 network.back(passage, self._noise.in_force)
         network.settle()
         self._flat.pull()
-        self._agree(loss)
+        self._sync_gradients_and_loss(loss)
         return number(loss)
 
     @contextmanager
-    def _computing(self) -> Iterator[None]:
-        """While a stage is computed on the way up."""
+    def _forward_context(self) -> Iterator[None]:
+        """Apply this rank's RNG state and autocast setting during the forward pass of a stage."""
         device = "cpu" if self.weights.is_meta else self.weights.device.type
         mixed = torch.autocast(device, torch.bfloat16, enabled=self._precision == "bf16-mixed")
         with self._noise.in_force(), mixed:
             yield
 
-    def _agree(self, loss: Tensor) -> None:
-        """Add up the gradients of what several ranks have, and let those know the loss that saw no outputs."""
+    def _sync_gradients_and_loss(self, loss: Tensor) -> None:
+        """Sum the gradients of replicated parameters across ranks, and send the loss to ranks without outputs."""
         comm = self.network.comm
         if self._shared:
-            found = [p.grad if p.grad is not None else torch.zeros_like(p) for p in self._shared]
-            total = torch.cat([gradient.reshape(-1) for gradient in found])
+            gradients = [p.grad if p.grad is not None else torch.zeros_like(p) for p in self._shared]
+            total = torch.cat([gradient.reshape(-1) for gradient in gradients])
             comm.allreduce(total)
             for parameter, part in zip(
                 self._shared, torch.split(total, [p.numel() for p in self._shared]), strict=True
             ):
                 parameter.grad = part.view_as(parameter)
-        if self._speaker is not None:
-            comm.broadcast(loss.view(1), root=self._speaker)
+        if self._loss_root is not None:
+            comm.broadcast(loss.view(1), root=self._loss_root)

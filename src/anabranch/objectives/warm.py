@@ -1,4 +1,4 @@
-"""Making ready, so that nothing of it counts as training time."""
+"""Compilation of kernels before training starts, so that it does not count as training time."""
 
 from collections.abc import Collection, Iterator
 
@@ -16,54 +16,65 @@ from anabranch.objectives.outputs import back_propagation
 from anabranch.optim import Rule
 from anabranch.types import Batch
 
-_USUAL = ("bytes", "chains", "denoising", "sigmoid")
+_DEFAULT_KERNELS = ("bytes", "chains", "denoising", "sigmoid")
 
 
 def warm_up(
-    precision: Precision, *, pictures: bool = False, augmented: bool = False, only: Collection[str] = _USUAL
+    precision: Precision,
+    *,
+    images: bool = False,
+    pictures: bool = False,  # deprecated
+    augmented: bool = False,
+    only: Collection[str] = _DEFAULT_KERNELS,
 ) -> None:
-    """Have kernels compiled: in seconds the first time on a machine, in milliseconds from the disk after that.
+    """Compile the CPU kernels ahead of training.
+
+    The first call on a machine takes seconds. Later calls load the kernels from a disk cache in milliseconds.
 
     Args:
-        precision: for which.
-        pictures: also those of convolutional networks.
-        augmented: also those that change pictures.
-        only: those for reading "bytes", for CD-1 ("contrastive") or any "chains", for "denoising", for "pictures", or
-            for the units of an MLP, by their name.
+        precision: Precision to compile the kernels for.
+        images: Whether to also compile the kernels of convolutional networks.
+        pictures: Former name of `images`, deprecated.
+        augmented: Whether to also compile the image augmentation kernels.
+        only: Kernel groups to compile: "bytes" (loading uint8 data), "contrastive" (CD-1), "chains" (CD-k and PCD),
+            "denoising", "pictures" (convolutional networks), or the name of an MLP activation such as "relu".
     """
+    images = images or pictures  # deprecated
     dtype = weight_dtype(precision)
-    one = Memory(torch.ones(1, dtype=dtype)).array
-    for kind in (dtype, pattern_dtype(precision)):
+    ones = Memory(torch.ones(1, dtype=dtype)).array
+    for batch_dtype in (dtype, pattern_dtype(precision)):
         if "bytes" in only:
-            gathered = Memory(torch.zeros(1, 1, dtype=kind)).array
-            gather_scaled(np.zeros((1, 1), np.uint8), np.zeros(1, np.int64), one, one, gathered)
+            gathered = Memory(torch.zeros(1, 1, dtype=batch_dtype)).array
+            gather_scaled(np.zeros((1, 1), np.uint8), np.zeros(1, np.int64), ones, ones, gathered)
         if augmented:
-            _augment(dtype, kind)
+            _warm_up_augmentation(dtype, batch_dtype)
     batch = Batch(torch.zeros(1, 1, dtype=dtype), torch.zeros(1, dtype=torch.int64))
-    for objective in _objectives({*only, "pictures"} if pictures else only, precision):
+    for objective in _minimal_objectives({*only, "pictures"} if images else only, precision):
         objective.descend(batch, Rule().build(objective.weights))
     Rule(momentum=0.5).build(torch.zeros(1, dtype=dtype)).step(torch.zeros(1, dtype=dtype))
 
 
-def _objectives(names: Collection[str], precision: Precision) -> Iterator[Objective]:
-    """Of one unit a layer."""
-    dtype, chance = weight_dtype(precision), torch.Generator()
-    rbm = RBM(1, 1, generator=chance, dtype=dtype)
+def _minimal_objectives(names: Collection[str], precision: Precision) -> Iterator[Objective]:
+    """Yield an objective on a minimal model, with one unit per layer, for each kernel group in `names`."""
+    dtype, generator = weight_dtype(precision), torch.Generator()
+    rbm = RBM(1, 1, generator=generator, dtype=dtype)
     if "contrastive" in names or "chains" in names:
         yield ContrastiveDivergence(rbm, k=1 + ("chains" in names), precision=precision)
     if "denoising" in names:
         yield DenoisingAutoencoder(rbm, precision=precision)
-    for units in UNITS:
-        if units in names:
-            yield back_propagation(mlp([1, 1, 1], activation=units, generator=chance, dtype=dtype), precision=precision)
+    for activation in UNITS:
+        if activation in names:
+            yield back_propagation(
+                mlp([1, 1, 1], activation=activation, generator=generator, dtype=dtype), precision=precision
+            )
     if "pictures" in names:
-        tiny = network(Convolutional.parse("1x1x1-conv1@1-max1-1"), generator=chance, dtype=dtype)
+        tiny = network(Convolutional.parse("1x1x1-conv1@1-max1-1"), generator=generator, dtype=dtype)
         yield back_propagation(tiny, precision=precision)
 
 
-def _augment(given: torch.dtype, taken: torch.dtype) -> None:
-    """Change a picture of one pixel."""
-    bends, one = np.empty((1, 2, 1, 1), np.float32), np.ones((1, 1), np.float32)
-    smooth_noise(np.zeros(1, np.uint64), one, one, bends)
-    picture, out = (torch.zeros(1, 1, 1, 1, dtype=dtype) for dtype in (given, taken))
-    warp(picture.numpy(), np.zeros((1, 2, 3), np.float32), bends, Memory(out).array)
+def _warm_up_augmentation(input_dtype: torch.dtype, output_dtype: torch.dtype) -> None:
+    """Augment a one-pixel image to compile the augmentation kernels."""
+    displacements, ones = np.empty((1, 2, 1, 1), np.float32), np.ones((1, 1), np.float32)
+    smooth_noise(np.zeros(1, np.uint64), ones, ones, displacements)
+    image, out = (torch.zeros(1, 1, 1, 1, dtype=dtype) for dtype in (input_dtype, output_dtype))
+    warp(image.numpy(), np.zeros((1, 2, 3), np.float32), displacements, Memory(out).array)

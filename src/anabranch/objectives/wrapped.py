@@ -1,4 +1,4 @@
-"""What stands around an objective and changes one thing of it."""
+"""Objectives that wrap another objective, for example to add gradient accumulation or an L2 penalty."""
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
@@ -17,80 +17,83 @@ from anabranch.types import Batch
 
 
 class Wrapped(Objective):
-    """`objective`, for classes that have a gradient, or a price, of their own."""
+    """Base class for objectives that wrap another one. It delegates weights, state and RNGs to that objective.
+
+    Subclasses implement `gradient`, for example to add a penalty or to charge simulated time.
+    """
 
     def __init__(self, objective: Objective) -> None:
         self._objective = objective
 
     @property
     def inner(self) -> Objective:
-        """What it stands around."""
+        """Objective that this one wraps."""
         return self._objective
 
     @property
     def weights(self) -> Tensor:
-        """[P], the objective's."""
+        """Flat weights [P] of the wrapped objective."""
         return self._objective.weights
 
     def shapes(self) -> Shapes | None:
-        """As the objective's."""
+        """Return the shapes of the wrapped objective's parameters."""
         return self._objective.shapes()
 
     def pieces_of(self, examples: int) -> None:
-        """For the objective."""
+        """Inform the wrapped objective that subsequent batches are pieces of minibatches of size `examples`."""
         self._objective.pieces_of(examples)
 
     def part(self) -> Part:
-        """As the objective's."""
+        """Return the wrapped objective's layers on this rank, for strategies that train layer groups separately."""
         return self._objective.part()
 
     def length(self, x: Tensor) -> Tensor:
-        """Likewise."""
+        """Return the L2 norm of `x` [P], as computed by the wrapped objective."""
         return self._objective.length(x)
 
     def is_finite(self) -> bool:
-        """As the objective's."""
+        """Return whether all of the wrapped objective's weights are finite."""
         return self._objective.is_finite()
 
     def start_epoch(self, seed: int) -> None:
-        """As the objective's."""
+        """Seed the wrapped objective's RNGs for the next epoch."""
         self._objective.start_epoch(seed)
 
     def streams(self) -> Sequence[Stream]:
-        """As the objective's."""
+        """Return the wrapped objective's RNGs, for checkpointing."""
         return self._objective.streams()
 
     def buffers(self) -> Sequence[Tensor]:
-        """As the objective's."""
+        """Return the wrapped objective's buffers, such as batch-norm statistics."""
         return self._objective.buffers()
 
     def state(self) -> dict[str, Tensor]:
-        """As the objective's."""
+        """Return the wrapped objective's tensors, other than the weights, that must be checkpointed."""
         return self._objective.state()
 
     def load_state(self, tensors: Mapping[str, Tensor]) -> None:
-        """Restore the inner objective's state."""
+        """Restore the wrapped objective's state from `tensors`."""
         self._objective.load_state(tensors)
 
     def share_state(self, comm: Communicator, examples: int | None = None, *, pool: bool = False) -> None:
-        """Share the inner objective's state."""
+        """Synchronize the wrapped objective's state across ranks. Collective."""
         self._objective.share_state(comm, examples, pool=pool)
 
     def adopt_changes(self) -> bool:
-        """Let the inner objective take over changes to its parameters."""
+        """Pick up external changes to the parameters, and return whether any parameter was frozen or unfrozen."""
         return self._objective.adopt_changes()
 
     def unused(self) -> Sequence[int] | None:
-        """Return the inner objective's unused parameters."""
+        """Return the indices of the wrapped objective's parameters that received no gradient from the last batch."""
         return self._objective.unused()
 
 
 class Accumulated(Wrapped):
-    """`objective`, whose batches are computed in `parts`, one after another.
+    """Gradient accumulation: an objective that splits each batch into minibatches and averages their gradients.
 
     Args:
-        objective: of a minibatch.
-        parts: as equal as can be; of fewer examples each is one.
+        objective: Objective that computes the gradient of one minibatch.
+        parts: Number of minibatches, of nearly equal size. A batch with fewer examples is split into single examples.
     """
 
     def __init__(self, objective: Objective, parts: int) -> None:
@@ -100,11 +103,11 @@ class Accumulated(Wrapped):
         self._unused: list[int] | None = None
 
     def unused(self) -> Sequence[int] | None:
-        """Return the parameters that none of the last batch's minibatches has reached."""
+        """Return the indices of the parameters that received no gradient from any minibatch of the last batch."""
         return self._unused
 
     def gradient(self, batch: Batch) -> tuple[float, Tensor]:
-        """The mean loss over all examples, and the mean [P] of the minibatches' gradients."""
+        """Return the mean loss over all examples and the mean [P] of the minibatch gradients."""
         parts = min(self._parts, len(batch))
         total = 0.0
         self._sum.zero_()
@@ -119,16 +122,19 @@ class Accumulated(Wrapped):
 
 
 class Penalised(Wrapped):
-    """`objective` with an L2 penalty on the weights of `module`, its parameters of two and more dimensions.
+    """Objective with an added L2 penalty λ‖W‖² / (2m), where m is the minibatch size.
+
+    The penalty applies to parameters with two or more dimensions, so biases are exempt.
 
     Args:
-        objective: of the same module.
-        module: whose parameters they are.
-        penalty: λ, of the sum over the examples of a batch.
-        squares: sums up those of the weights [P], where others have more of them.
+        objective: Objective to add the penalty to.
+        module: Module that `objective` trains.
+        penalty: Coefficient λ, relative to the loss summed over a minibatch.
+        squares: Function that returns the sum of squares of a vector [P]. Under model parallelism, pass one that sums
+            over the shards of all ranks.
 
     Raises:
-        UsageError: the penalty is negative, or no number.
+        UsageError: The penalty is negative or not finite.
     """
 
     def __init__(
@@ -137,47 +143,51 @@ class Penalised(Wrapped):
         check_penalty(penalty)
         super().__init__(objective)
         self._penalty, self._squares = penalty, squares or _squares
-        self._examples: int | None = None  # of a minibatch, where batches are pieces of one
+        self._examples: int | None = None  # Minibatch size, if each batch is only a piece of a minibatch.
         self._held = torch.empty_like(objective.weights)
         mask = torch.cat([torch.full((p.numel(),), p.dim() > 1) for p in trained_parameters(module)])
         self._mask = mask.to(self._held.device)  # [P]
 
     def pieces_of(self, examples: int) -> None:
-        """The penalty is that of the minibatch, however many pieces it has."""
+        """Scale the penalty by the minibatch size `examples` from now on, instead of by each batch's own size."""
         super().pieces_of(examples)
         self._examples = examples
 
     def gradient(self, batch: Batch) -> tuple[float, Tensor]:
-        """Mean loss over the batch with the penalty, and its gradient [P]."""
+        """Return the mean loss over the batch, including the penalty, and its gradient [P]."""
         loss, gradient = self._objective.gradient(batch)
-        held, rate = self._hold(batch)
-        gradient.add_(held, alpha=rate)
-        return loss + self._cost(held, rate), gradient
+        masked_weights, rate = self._penalty_terms(batch)
+        gradient.add_(masked_weights, alpha=rate)
+        return loss + self._penalty_loss(masked_weights, rate), gradient
 
     def gradient_and_factors(self, batch: Batch) -> tuple[float, Tensor, Sequence[SufficientFactors]]:
-        """As `gradient`; whoever multiplies the factors adds the penalty."""
+        """Return the penalized loss and gradient, and sufficient factors whose `cost` includes the penalty."""
         loss, gradient, factors = self._objective.gradient_and_factors(batch)
-        held, rate = self._hold(batch)
-        gradient.add_(held, alpha=rate)
-        return loss + self._cost(held, rate), gradient, [replace(one, cost=one.cost + rate) for one in factors]
+        masked_weights, rate = self._penalty_terms(batch)
+        gradient.add_(masked_weights, alpha=rate)
+        return (
+            loss + self._penalty_loss(masked_weights, rate),
+            gradient,
+            [replace(pair, cost=pair.cost + rate) for pair in factors],
+        )
 
     def gradient_in_parts(self, batch: Batch, ready: Ready) -> tuple[float, Tensor]:
-        """As `gradient`, as the objective finds it."""
-        held, rate = self._hold(batch)
+        """Return the penalized loss and gradient, adding the penalty to each slice before passing it to `ready`."""
+        masked_weights, rate = self._penalty_terms(batch)
 
         def add(gradient: Tensor, start: int, stop: int) -> None:
-            gradient[start:stop].add_(held[start:stop], alpha=rate)
+            gradient[start:stop].add_(masked_weights[start:stop], alpha=rate)
             ready(gradient, start, stop)
 
         loss, gradient = self._objective.gradient_in_parts(batch, add)
-        return loss + self._cost(held, rate), gradient
+        return loss + self._penalty_loss(masked_weights, rate), gradient
 
-    def _hold(self, batch: Batch) -> tuple[Tensor, float]:
-        """The weights without the biases [P], and λ / m."""
+    def _penalty_terms(self, batch: Batch) -> tuple[Tensor, float]:
+        """Return the weights [P] with the biases zeroed, and the penalty coefficient divided by the minibatch size."""
         return torch.mul(self.weights, self._mask, out=self._held), self._penalty / (self._examples or len(batch))
 
-    def _cost(self, held: Tensor, rate: float) -> float:
-        return rate / 2 * number(self._squares(held))
+    def _penalty_loss(self, masked_weights: Tensor, rate: float) -> float:
+        return rate / 2 * number(self._squares(masked_weights))
 
 
 def _squares(x: Tensor) -> Tensor:
@@ -185,10 +195,10 @@ def _squares(x: Tensor) -> Tensor:
 
 
 def check_penalty(penalty: float) -> None:
-    """Refuse a penalty that is negative, or no number.
+    """Check that an L2 penalty coefficient is valid.
 
     Raises:
-        UsageError: naming it.
+        UsageError: The penalty is negative or not finite.
     """
     if not (isfinite(penalty) and penalty >= 0):
-        raise UsageError(f"a penalty on weights must be 0 or more, not {penalty}.")
+        raise UsageError(f"The L2 penalty on the weights must be finite and 0 or more, but got {penalty}.")

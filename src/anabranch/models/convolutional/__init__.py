@@ -1,4 +1,4 @@
-"""Convolutional networks: a short text that describes one, its layers, and LeNet-5 as its paper has it."""
+"""Convolutional networks: text descriptions, layers, and the original LeNet-5."""
 
 from anabranch.models.convolutional.description import (
     Convolution,

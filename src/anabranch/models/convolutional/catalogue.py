@@ -1,4 +1,4 @@
-"""Convolutional networks by the names that `--model` has for them."""
+"""Built-in convolutional architectures, keyed by their `--model` names."""
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
@@ -12,12 +12,12 @@ from anabranch.utils.fields import Usual
 
 @dataclass(frozen=True)
 class Architecture:
-    """A kind of convolutional network.
+    """Built-in convolutional architecture with its default hyperparameters.
 
     Attributes:
-        layers: below the outputs, as `--model cnn:` writes them, whose units `--activation` names; or a function like
-            `lenet5`, which makes all.
-        training: options that suit it, where nobody gives others.
+        layers: Either the hidden layers in `--model cnn:` syntax, to which `--activation` applies, or a function such
+            as `lenet5` that builds the whole network.
+        training: Default training options for this architecture.
     """
 
     layers: str | Callable[..., nn.Sequential]
@@ -25,7 +25,7 @@ class Architecture:
 
 
 _SGD: dict[str, float | str] = {"learning_rate": Usual(0.05), "schedule": "cosine"}
-# LeNet's paper gives each parameter a rate of its own, by the curvature of the loss; adamw does by the gradient's size.
+# The LeNet paper adapts each parameter's learning rate to the loss curvature. AdamW adapts it to the gradient's size.
 _ADAMW = _SGD | {"optimizer": "adamw", "learning_rate": Usual(0.002), "weight_decay": 0.05, "batch_size": 32}
 
 ARCHITECTURES = {

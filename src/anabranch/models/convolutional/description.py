@@ -1,4 +1,15 @@
-"""A convolutional network as text, `1x28x28-conv32@5-max2-256-10`: what it takes, and its layers."""
+"""Parser for text descriptions of convolutional networks, such as `1x28x28-conv32@5-max2-256-10`.
+
+A description is an optional input shape followed by layers:
+
+    conv32@5     convolution with 32 filters of 5x5 pixels; append p2 for padding, s2 for a stride
+    local32@3    locally connected layer (a convolution with unshared weights), as in DistBelief (Dean et al. 2012)
+    max2         max pooling over 2x2 pixels; max3s2 has 3x3 windows and a stride of 2
+    avg3s2       average pooling
+    norm5        local response normalization over 5 neighboring filters (Krizhevsky et al. 2012); a0.01 sets α
+    dropout0.5   dropout with probability 0.5
+    256          fully connected layer with 256 units; the last one is the output layer
+"""
 
 import re
 from collections.abc import Sequence
@@ -7,39 +18,29 @@ from typing import Literal, Protocol
 
 from anabranch.errors import UsageError
 
-# A layer of a convolutional network as text: `conv32@5p2`, `max2`, `256`.
-#
-# conv32@5 convolution, 32 filters of 5 by 5 pixels; p2: padding, s2: stride local32@3 the same with filters of each
-# place's own, which is how DistBelief's were (Dean et al. 2012) max2 the largest of 2 by 2 pixels; max3s2: windows of 3
-# by 3 that begin at every second pixel avg3s2 their mean norm5 response normalisation over 5 neighbouring filters
-# (Krizhevsky et al. 2012); a0.01: its α dropout0.5 leaves out each unit with this probability while it trains 256 fully
-# connected units; the last number is that of the outputs
-
-
 Shape = tuple[int, int, int]
-"""Channels, height and width of what passes between two layers."""
+"""Channels, height and width of a layer's input or output."""
 
 EXAMPLES = "conv32@5, local32@3, max2, avg3s2, norm5, dropout0.5, 256"
-_FORM = re.compile(r"([a-z]*)(\d+(?:\.\d+)?)(?:@(\d+))?((?:[a-z]\d+(?:\.\d+)?)*)", re.ASCII)
-_ALPHA = 1e-4  # Krizhevsky et al. 2012, section 3.3, as are k = 2 and β = 0.75
-_MOST = 999_999_999  # units: no machine has room for more
+_LAYER_PATTERN = re.compile(r"([a-z]*)(\d+(?:\.\d+)?)(?:@(\d+))?((?:[a-z]\d+(?:\.\d+)?)*)", re.ASCII)
+_ALPHA = 1e-4  # From Krizhevsky et al. 2012, section 3.3, which also gives k = 2 and β = 0.75.
+_MAX_SIZE = 999_999_999  # A larger layer would not fit in memory.
 
 
 class Layer(Protocol):
-    """What a text describes."""
+    """Description of one layer of a convolutional network."""
 
     def after(self, shape: Shape) -> Shape:
-        """The shape of its outputs, from that of its inputs.
+        """Return the layer's output shape for the input `shape`.
 
-        Raises:
-            UsageError: it does not fit these inputs; the sentence begins with the reason.
+        If the layer does not fit the input, raise a `UsageError` whose message gives the reason.
         """
         ...
 
 
 @dataclass(frozen=True)
 class Convolution:
-    """Filters over windows of the layer below; `shared` by all places, or with weights of each place's own."""
+    """Convolutional layer, or a locally connected layer (separate weights per position) if `shared` is False."""
 
     filters: int
     size: int
@@ -48,10 +49,10 @@ class Convolution:
     shared: bool = True
 
     def __str__(self) -> str:
-        return f"{'conv' if self.shared else 'local'}{self.filters}@{self.size}{_rest(p=self.padding, s=self.stride)}"
+        kind = "conv" if self.shared else "local"
+        return f"{kind}{self.filters}@{self.size}{_format_options(p=self.padding, s=self.stride)}"
 
     def after(self, shape: Shape) -> Shape:
-        """As `Layer` has it."""
         _, height, width = shape
         height, width = height + 2 * self.padding, width + 2 * self.padding
         _check_window("filters", self.size, height, width, padded=self.padding > 0)
@@ -60,7 +61,7 @@ class Convolution:
 
 @dataclass(frozen=True)
 class Pool:
-    """The largest or the mean value of each window. Windows at the right and lower edges may be cut: none is lost."""
+    """Max or average pooling layer. Partial windows at the right and bottom edges are kept."""
 
     kind: Literal["max", "avg"]
     size: int
@@ -70,7 +71,6 @@ class Pool:
         return f"{self.kind}{self.size}{f's{self.stride}' if self.stride != self.size else ''}"
 
     def after(self, shape: Shape) -> Shape:
-        """As `Layer` has it."""
         channels, height, width = shape
         _check_window("windows", self.size, height, width)
         return channels, pooled(height, self.size, self.stride), pooled(width, self.size, self.stride)
@@ -78,7 +78,10 @@ class Pool:
 
 @dataclass(frozen=True)
 class Normalisation:
-    """b = a / (2 + α Σ a²)^0.75, the sum over `size` neighbouring filters (Krizhevsky et al. 2012, section 3.3)."""
+    """Local response normalization across `size` neighboring filters (Krizhevsky et al. 2012, section 3.3).
+
+    The output is a / (2 + α Σ a²)^0.75.
+    """
 
     size: int
     alpha: float = _ALPHA
@@ -87,13 +90,12 @@ class Normalisation:
         return f"norm{self.size}{f'a{self.alpha:g}' if self.alpha != _ALPHA else ''}"
 
     def after(self, shape: Shape) -> Shape:
-        """As `Layer` has it."""
         return shape
 
 
 @dataclass(frozen=True)
 class Dropout:
-    """Leaves out units in training, with this probability (Srivastava et al. 2014)."""
+    """Dropout layer (Srivastava et al. 2014)."""
 
     probability: float
 
@@ -101,13 +103,12 @@ class Dropout:
         return f"dropout{self.probability:g}"
 
     def after(self, shape: Shape) -> Shape:
-        """As `Layer` has it."""
         return shape
 
 
 @dataclass(frozen=True)
 class FullyConnected:
-    """Units that see all of the layer below."""
+    """Fully connected layer. Its output has a height and width of 1."""
 
     units: int
 
@@ -115,33 +116,32 @@ class FullyConnected:
         return str(self.units)
 
     def after(self, shape: Shape) -> Shape:  # noqa: ARG002
-        """As `Layer` has it: they are no picture any more."""
         return self.units, 1, 1
 
 
 def pooled(side: int, size: int, stride: int) -> int:
-    """How many windows there are along a side: those that begin within the picture, until one reaches its end."""
+    """Return the output length of pooling along a `side` of the image, as torch does with `ceil_mode=True`."""
     count = -(-(side - size) // stride) + 1
     return count - 1 if (count - 1) * stride >= side else count
 
 
 def parse(text: str) -> Layer:
-    """The layer that `text` describes."""
-    match = _FORM.fullmatch(text)
+    """Parse the description of one layer, such as `conv32@5p2`."""
+    match = _LAYER_PATTERN.fullmatch(text)
     if match is None:
-        raise _no_layer(text)
+        raise _invalid_layer_error(text)
     word, number, size, letters = match.groups()
     options = re.findall(r"([a-z])([\d.]+)", letters)
-    numbers = _Numbers(text, dict(options))
+    numbers = _NumberParser(text, dict(options))
     if (size is not None) != (word in ("conv", "local")) or len(numbers.options) < len(options):
-        raise _no_layer(text)
-    layer = _made(word, number, size, numbers)
+        raise _invalid_layer_error(text)
+    layer = _build_layer(word, number, size, numbers)
     if numbers.options:
-        raise _no_layer(text)
+        raise _invalid_layer_error(text)
     return layer
 
 
-def _made(word: str, number: str, size: str | None, numbers: "_Numbers") -> Layer:
+def _build_layer(word: str, number: str, size: str | None, numbers: "_NumberParser") -> Layer:
     match word:
         case "conv" | "local":
             padding, stride = numbers.option("p", 0), numbers.option("s", 1)
@@ -155,59 +155,61 @@ def _made(word: str, number: str, size: str | None, numbers: "_Numbers") -> Laye
             return Dropout(numbers.probability(number))
         case "":
             return FullyConnected(numbers.count(number))
-    raise _no_layer(numbers.text)
+    raise _invalid_layer_error(numbers.text)
 
 
-def _no_layer(text: str) -> UsageError:
-    return UsageError(f"'{text}' is no layer: write {EXAMPLES}")
+def _invalid_layer_error(text: str) -> UsageError:
+    return UsageError(f"'{text}' is not a valid layer. Examples of valid layers: {EXAMPLES}")
 
 
 @dataclass(frozen=True)
-class _Numbers:
-    """The numbers in the `text` of a layer, and those of its `options` that nobody has asked for yet."""
+class _NumberParser:
+    """Parser for the numbers in a layer's `text`. `options` holds the suffixes, such as `p2`, not yet consumed."""
 
     text: str
     options: dict[str, str]
 
-    def option(self, letter: str, usual: int) -> int:
-        """The whole number after `letter`."""
-        return self.count(self.options.pop(letter, str(usual)), least=min(usual, 1))
+    def option(self, letter: str, default: int) -> int:
+        """Consume the option `letter` and return its integer value, or `default` if it is absent."""
+        return self.count(self.options.pop(letter, str(default)), minimum=min(default, 1))
 
-    def count(self, number: str | None, least: int = 1) -> int:
-        """A whole number of at least so much."""
-        if number is None or not number.isdigit() or not least <= int(number[:10]) <= _MOST:
-            raise UsageError(f"'{self.text}' is no layer, for {number} is no whole number from {least} to {_MOST:,}")
+    def count(self, number: str | None, minimum: int = 1) -> int:
+        """Parse `number` as an integer of at least `minimum`."""
+        if number is None or not number.isdigit() or not minimum <= int(number[:10]) <= _MAX_SIZE:
+            raise UsageError(
+                f"Invalid layer '{self.text}': {number} must be an integer from {minimum} to {_MAX_SIZE:,}"
+            )
         return int(number)
 
     def probability(self, number: str) -> float:
-        """A number below 1."""
+        """Parse `number` as a probability in [0, 1)."""
         if float(number) >= 1:
-            raise UsageError(f"'{self.text}' is no layer, for {number} is no probability in [0, 1)")
+            raise UsageError(f"Invalid layer '{self.text}': the probability {number} must be in [0, 1)")
         return float(number)
 
 
-def _rest(p: int, s: int) -> str:
+def _format_options(p: int, s: int) -> str:
     return f"{f'p{p}' if p else ''}{f's{s}' if s != 1 else ''}"
 
 
-def _check_window(what: str, size: int, height: int, width: int, *, padded: bool = False) -> None:
+def _check_window(noun: str, size: int, height: int, width: int, *, padded: bool = False) -> None:
     if size > min(height, width):
-        beyond = ", padding included" if padded else ""
-        raise UsageError(f"has {what} of {size} by {size} pixels, but what it gets is {height} by {width}{beyond}")
+        padding_note = ", padding included" if padded else ""
+        raise UsageError(f"Its {size}x{size} {noun} are larger than its {height}x{width} input{padding_note}")
 
 
 _SHAPE = re.compile(r"(?:(\d{1,9})x)?(\d{1,9})x(\d{1,9})", re.ASCII)
-_UNITS = 512  # of the fully connected layer of a network that shall fit the data
-_FEW = 6  # pixels of a side, of which such a network takes no further convolution
+_DEFAULT_HIDDEN_UNITS = 512  # Width of the default network's fully connected hidden layer.
+_MIN_SIDE = 6  # The default network adds no further convolution once the shorter side has fewer pixels.
 
 
 @dataclass(frozen=True)
 class Convolutional:
-    """What a convolutional network is made of; an open `shape`, and `layers` that are none, shall fit the data.
+    """Description of a convolutional network: its input shape and its layers.
 
     Attributes:
-        shape: (channels, height, width) of the pictures.
-        layers: the last ones are the outputs.
+        shape: Channels, height and width of the images, or None to take them from the data.
+        layers: Layers in order, ending with the output layer. If empty, default layers are chosen to fit the data.
     """
 
     shape: Shape | None = None
@@ -215,41 +217,46 @@ class Convolutional:
 
     @classmethod
     def parse(cls, text: str) -> "Convolutional":
-        """From `1x28x28-conv32@5-max2-256-10`; either part may be left out, and the channels of grey pictures."""
+        """Parse a network description such as `1x28x28-conv32@5-max2-256-10`.
+
+        The input shape and the layers are both optional. The number of channels defaults to 1.
+        """
         first, *rest = text.split("-")
         if match := _SHAPE.fullmatch(first):
             channels, height, width = (int(number or 1) for number in match.groups())
             if not channels * height * width:
-                raise UsageError(f"'{first}' has no pixels")
-            return cls((channels, height, width), _parsed(rest, 1))
-        return cls(None, _parsed([first, *rest], 0) if text else ())
+                raise UsageError(f"Invalid image shape '{first}'. Every dimension must be at least 1")
+            return cls((channels, height, width), _parse_layers(rest, 1))
+        return cls(None, _parse_layers([first, *rest], 0) if text else ())
 
     @property
     def outputs(self) -> int | None:
-        """Their number, if the layers end with them."""
+        """Number of outputs, or None if the last layer is not fully connected."""
         last = self.layers[-1] if self.layers else None
         return last.units if isinstance(last, FullyConnected) else None
 
     def fitting(self, outputs: int) -> "Convolutional":
-        """The same network; if it has no layers, with some that fit its pictures and end with so many outputs."""
-        assert self.shape is not None  # known by now
+        """Return this description, adding default layers with `outputs` output units if it has no layers."""
+        assert self.shape is not None  # The caller has resolved the shape.
         return self if self.layers else replace(self, layers=usual_layers(self.shape, outputs))
 
     def shapes(self) -> list[Shape]:
-        """What each layer gets, and at last the outputs."""
-        assert self.shape is not None  # decided by now
+        """Return the input shape of each layer, followed by the network's output shape."""
+        assert self.shape is not None  # The caller has resolved the shape.
         shapes, flat = [self.shape], False
         for number, layer in enumerate(self.layers, 1):
             if flat and not isinstance(layer, Dropout | FullyConnected):
                 raise UsageError(
-                    f"layer {number}, {layer}, comes after fully connected ones, which are no picture: put it first."
+                    f"Layer {number} ({layer}) needs an image as input, but follows a fully connected layer. "
+                    "Move it before the fully connected layers."
                 )
             flat = flat or isinstance(layer, FullyConnected)
             try:
                 shapes.append(layer.after(shapes[-1]))
             except UsageError as error:
                 raise UsageError(
-                    f"layer {number} of {self}, {layer}, {error}: use smaller ones, or fewer pooling layers before it."
+                    f"Layer {number} ({layer}) of {self} does not fit. {error}. "
+                    "Use a smaller size, or fewer pooling layers before it."
                 ) from error
         return shapes
 
@@ -259,20 +266,23 @@ class Convolutional:
 
 
 def usual_layers(shape: Shape, outputs: int) -> tuple[Layer, ...]:
-    """Convolutions and pooling by turns until few pixels are left, a fully connected layer, and the outputs."""
+    """Return the default layers for images of `shape`.
+
+    Convolution and pooling alternate until few pixels remain. A fully connected layer, dropout and the outputs follow.
+    """
     side, layers = min(shape[1:]), list[Layer]()
-    while side >= _FEW or not layers:
-        size = min(5 if side >= 2 * _FEW else 3, side)
-        layers += [Convolution(min(32 << len(layers) // 2, 128), size), *[Pool("max", 2, 2)] * (side >= _FEW)]
+    while side >= _MIN_SIDE or not layers:
+        size = min(5 if side >= 2 * _MIN_SIDE else 3, side)
+        layers += [Convolution(min(32 << len(layers) // 2, 128), size), *[Pool("max", 2, 2)] * (side >= _MIN_SIDE)]
         side = -(-(side - size + 1) // 2)
-    return (*layers, FullyConnected(_UNITS), Dropout(0.5), FullyConnected(outputs))
+    return (*layers, FullyConnected(_DEFAULT_HIDDEN_UNITS), Dropout(0.5), FullyConnected(outputs))
 
 
-def _parsed(parts: Sequence[str], before: int) -> tuple[Layer, ...]:
+def _parse_layers(parts: Sequence[str], offset: int) -> tuple[Layer, ...]:
     layers = []
-    for number, part in enumerate(parts, 1 + before):
+    for number, part in enumerate(parts, 1 + offset):
         try:
             layers.append(parse(part))
         except UsageError as error:
-            raise UsageError(f"part {number}, {error}") from error
+            raise UsageError(f"Cannot parse item {number} of the network description. {error}") from error
     return tuple(layers)

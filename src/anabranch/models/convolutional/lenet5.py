@@ -1,17 +1,19 @@
-"""LeNet-5 (LeCun, Bottou, Bengio & Haffner 1998, section II.B), layer by layer.
+"""LeNet-5 (LeCun, Bottou, Bengio & Haffner 1998, section II.B).
 
-    C1  6 maps, 5 by 5 pixels          156 trained numbers
+    C1  6 maps, 5x5 filters            156 parameters
     S2  subsampling                     12
-    C3  16 maps, 5 by 5, by TABLE    1,516
+    C3  16 maps, 5x5, see TABLE      1,516
     S4  subsampling                     32
-    C5  120 maps, 5 by 5            48,120
+    C5  120 maps, 5x5               48,120
     F6  84 units                    10,164
-    the outputs: distances to fixed codes of 7 by 12 pixels; or 850 more, for a softmax layer
+    Outputs: distances to fixed 7x12 bitmaps ("codes") of the digits, or a softmax layer with 850 parameters
 
-Deviations. The codes are drawn anew, for the paper shows its own as a picture alone. The loss is the cross-entropy of
-the classes, where the paper's (equation 9) has a constant beside them, for what is none; and a tenth of the distances
-counts, for with all of them everything is decided before it is learnt. Weights begin with a variance of 1 over the
-number of inputs and not within ±2.4 over it, with which signals fade from layer to layer.
+Deviations from the paper:
+
+- The codes were redrawn, because the paper shows them only in a figure.
+- The loss is the cross-entropy over the classes. The paper's loss (equation 9) adds a constant for a reject class.
+- The distances are divided by 10. Otherwise the softmax is saturated before training starts.
+- Initial weights have a variance of 1 / fan_in. With the paper's range of ±2.4 / fan_in, signals fade in each layer.
 """
 
 import math
@@ -24,7 +26,7 @@ from anabranch.models.convolutional.description import Shape
 from anabranch.models.convolutional.modules import Codes, Contrast, PartialConvolution, ScaledTanh, Subsampling
 from anabranch.models.flat import flat_parameters, without_values
 
-SIDE, PADDED = 28, 32  # pixels of the pictures of MNIST, and of the network's input
+SIDE, PADDED = 28, 32  # Side lengths in pixels of MNIST images and of the network's input.
 F6 = 84
 TABLE = [
     *([first, (first + 1) % 6, (first + 2) % 6] for first in range(6)),
@@ -32,7 +34,7 @@ TABLE = [
     *([first, (first + 1) % 6, (first + 3) % 6, (first + 4) % 6] for first in range(3)),
     list(range(6)),
 ]
-"""For each map of C3 those of S2 that it sees (the paper's table I)."""
+"""Indices of the S2 feature maps that each C3 feature map is connected to (table I in the paper)."""
 
 _DIGITS = """
 .......  .......  .......  .......  .......  .......  .......  .......  .......  .......
@@ -58,33 +60,34 @@ def lenet5(
     generator: torch.Generator | None = None,
     dtype: torch.dtype = torch.float32,
 ) -> nn.Sequential:
-    """LeNet-5 for grey pictures of 28 by 28 pixels, which get a margin, or of 32 by 32: [batch, pixels] to logits.
+    """Build LeNet-5, which maps flattened grayscale images [batch, pixels] to logits.
 
-    The logits are the negative squared distances to the codes of the ten digits; or, with `softmax`, the outputs of one
-    more layer, for any classes.
+    Images have 32x32 pixels, or 28x28 and are padded. The logits are the scaled negative squared distances to fixed
+    bitmaps of the ten digits. With `softmax`, they come from a linear layer instead, for any number of classes.
     """
     if shape not in ((1, SIDE, SIDE), (1, PADDED, PADDED)):
         raise UsageError(
-            f"LeNet-5 takes grey pictures of 28 by 28 or 32 by 32 pixels, not {' x '.join(map(str, shape))}: use cnn."
+            f"LeNet-5 requires grayscale images of 28x28 or 32x32 pixels, but got shape {'x'.join(map(str, shape))}. "
+            "Use the model cnn instead."
         )
     if not softmax and classes != len(digits()):
-        raise UsageError(f"LeNet-5's codes are of ten digits, not of {classes} classes: use lenet5-softmax.")
-    made = without_values(lambda: _layers(shape, None if softmax else digits(), classes)).to(dtype)
+        raise UsageError(f"The model lenet5 requires 10 classes, but the data has {classes}. Use lenet5-softmax.")
+    network = without_values(lambda: _build_layers(shape, None if softmax else digits(), classes)).to(dtype)
     with torch.no_grad():
-        for module in made:
-            _fill(module, generator)
-    flat_parameters(made)
-    return made
+        for module in network:
+            _init_layer(module, generator)
+    flat_parameters(network)
+    return network
 
 
 def digits() -> Tensor:
-    """The codes of the digits 0 to 9, [10, 84] of -1 and 1: what the units of F6 are to draw."""
+    """Return the 7x12 bitmaps of the digits 0 to 9, the targets of layer F6, as a tensor [10, 84] of -1 and 1."""
     rows = [line.split() for line in _DIGITS.strip().splitlines()]
     ink = [[row[digit][column] == "#" for row in rows for column in range(7)] for digit in range(10)]
     return torch.where(torch.tensor(ink, device="cpu"), 1.0, -1.0)
 
 
-def _layers(shape: Shape, codes: Tensor | None, classes: int) -> nn.Sequential:
+def _build_layers(shape: Shape, codes: Tensor | None, classes: int) -> nn.Sequential:
     return nn.Sequential(
         nn.Unflatten(1, shape),
         nn.ZeroPad2d((PADDED - shape[1]) // 2),
@@ -100,11 +103,11 @@ def _layers(shape: Shape, codes: Tensor | None, classes: int) -> nn.Sequential:
     )
 
 
-def _fill(module: nn.Module, generator: torch.Generator | None) -> None:
-    """Weights uniform, with a variance of 1 over the number of inputs; biases of zero; subsampling by the mean."""
+def _init_layer(module: nn.Module, generator: torch.Generator | None) -> None:
+    """Initialize a layer: uniform weights with variance 1 / fan_in, zero biases, and subsampling that averages."""
     if isinstance(module, Codes):
         module.codes.copy_(digits())
-    bound = math.sqrt(3 / _inputs(module))
+    bound = math.sqrt(3 / _fan_in(module))
     for name, parameter in module.named_parameters():
         if isinstance(module, Subsampling):
             parameter.fill_(0.25 if name == "weight" else 0.0)
@@ -114,8 +117,8 @@ def _fill(module: nn.Module, generator: torch.Generator | None) -> None:
             parameter.uniform_(-bound, bound, generator=generator)
 
 
-def _inputs(module: nn.Module) -> int:
-    """Of each unit; of a filter of C3, which sees three to six maps, four."""
+def _fan_in(module: nn.Module) -> int:
+    """Return the fan-in of a layer's units. C3 filters, which read three to six feature maps, count as reading four."""
     match module:
         case nn.Conv2d():
             return module.in_channels * module.kernel_size[0] ** 2

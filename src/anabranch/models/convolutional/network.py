@@ -1,4 +1,4 @@
-"""From the description of a convolutional network to its modules."""
+"""Construction of a convolutional network's modules from its description."""
 
 import math
 from collections.abc import Iterator
@@ -22,11 +22,11 @@ from anabranch.models.convolutional.modules import LocallyConnected
 from anabranch.models.flat import flat_parameters, without_values
 from anabranch.models.mlp import UNITS, Activation
 
-_K, _BETA = 2.0, 0.75  # of response normalisation
+_K, _BETA = 2.0, 0.75  # Constants of local response normalization.
 
 
 class ConvolutionalNetwork(nn.Sequential):
-    """A plain sequence of layers, from [batch, pixels] to logits [batch, outputs]."""
+    """Sequential CNN that maps flattened images [batch, pixels] to logits [batch, outputs]."""
 
 
 def network(
@@ -36,18 +36,17 @@ def network(
     generator: torch.Generator | None = None,
     dtype: torch.dtype = torch.float32,
 ) -> ConvolutionalNetwork:
-    """The network that `description` says.
+    """Build and initialize the convolutional network that `description` specifies.
 
-    Units follow each layer with weights but the last. Weights are uniform in ±√(6 / fan_in) below rectified units (He
-    et al. 2015) and in ±√(3 / fan_in) elsewhere, so that signals keep their size; biases are zero. Sigmoid units start
-    as tanh units would: see `_rescale_for_sigmoid`.
+    The activation follows every layer that has weights, except the last. To preserve the scale of the signals, weights
+    are uniform in ±√(6 / fan_in) before a ReLU (He et al. 2015) and in ±√(3 / fan_in) elsewhere. Biases are zero.
+    Sigmoid networks are initialized to be equivalent to tanh networks, see `_rescale_for_sigmoid`.
 
-    Raises:
-        UsageError: a layer does not fit what it gets, or the last one is not fully connected.
+    A `UsageError` is raised if a layer does not fit its input, or if the last layer is not fully connected.
     """
-    made = ConvolutionalNetwork(*layers(description, activation=activation, generator=generator, dtype=dtype))
-    flat_parameters(made)
-    return made
+    model = ConvolutionalNetwork(*layers(description, activation=activation, generator=generator, dtype=dtype))
+    flat_parameters(model)
+    return model
 
 
 def layers(
@@ -57,47 +56,48 @@ def layers(
     generator: torch.Generator | None = None,
     dtype: torch.dtype = torch.float32,
 ) -> Iterator[nn.Module]:
-    """Those of `network`, one after another, for whoever has no room for all."""
+    """Yield the modules of a convolutional network one at a time, so that the whole network need not fit in memory."""
     shapes = description.shapes()
     if description.outputs is None:
         raise UsageError(
-            f"{description} ends with {description.layers[-1]}: end with the number of outputs, as in -10."
+            f"The network {description} ends with {description.layers[-1]}, which is not an output layer. "
+            "Append the number of outputs, for example -10."
         )
     yield nn.Unflatten(1, shapes[0])
-    flat = after_units = False
-    for number, (layer, below) in enumerate(zip(description.layers, shapes[:-1], strict=True), 1):
-        top = number == len(description.layers)
-        if isinstance(layer, FullyConnected) and not flat:
+    flattened = after_activation = False
+    for number, (layer, input_shape) in enumerate(zip(description.layers, shapes[:-1], strict=True), 1):
+        is_last = number == len(description.layers)
+        if isinstance(layer, FullyConnected) and not flattened:
             yield nn.Flatten()
-            flat = True
-        module = without_values(partial(_module, layer, below, shapes[number])).to(dtype)
+            flattened = True
+        module = without_values(partial(_build_module, layer, input_shape, shapes[number])).to(dtype)
         if isinstance(layer, Convolution | FullyConnected):
-            _fill(module, _fan_in(layer, below), 3 if top or activation != "relu" else 6, generator)
+            _init_layer(module, _fan_in(layer, input_shape), 3 if is_last or activation != "relu" else 6, generator)
             if activation == "sigmoid":
-                _rescale_for_sigmoid(module, takes_sigmoids=after_units, feeds_sigmoids=not top)
-            after_units = True
+                _rescale_for_sigmoid(module, takes_sigmoids=after_activation, feeds_sigmoids=not is_last)
+            after_activation = True
         yield module
-        if isinstance(layer, Convolution | FullyConnected) and not top:
+        if isinstance(layer, Convolution | FullyConnected) and not is_last:
             yield UNITS[activation]()
 
 
-def _module(layer: Layer, below: Shape, above: Shape) -> nn.Module:
+def _build_module(layer: Layer, input_shape: Shape, output_shape: Shape) -> nn.Module:
     match layer:
         case Convolution(filters, size, padding, stride, shared=True):
-            return nn.Conv2d(below[0], filters, size, stride, padding)
+            return nn.Conv2d(input_shape[0], filters, size, stride, padding)
         case Convolution(filters, size, padding, stride):
-            return LocallyConnected(below[0], filters, size, *above[1:], stride, padding)
+            return LocallyConnected(input_shape[0], filters, size, *output_shape[1:], stride, padding)
         case Pool("max", size, stride):
             return nn.MaxPool2d(size, stride, ceil_mode=True)
         case Pool(_, size, stride):
             return nn.AvgPool2d(size, stride, ceil_mode=True)
         case Normalisation(size, alpha):
-            return nn.LocalResponseNorm(size, alpha * size, _BETA, _K)  # torch divides it by the size
+            return nn.LocalResponseNorm(size, alpha * size, _BETA, _K)  # Torch divides alpha by the size.
         case Dropout(probability):
             return nn.Dropout(probability)
         case FullyConnected(units):
-            return nn.Linear(math.prod(below), units)
-    raise TypeError(f"no module for {layer!r}")
+            return nn.Linear(math.prod(input_shape), units)
+    raise TypeError(f"Unsupported layer description {layer!r}.")
 
 
 @torch.no_grad()
@@ -116,11 +116,11 @@ def _rescale_for_sigmoid(module: nn.Module, *, takes_sigmoids: bool, feeds_sigmo
         weight.mul_(2)
 
 
-def _fan_in(layer: Convolution | FullyConnected, below: Shape) -> int:
-    return math.prod(below) if isinstance(layer, FullyConnected) else below[0] * layer.size**2
+def _fan_in(layer: Convolution | FullyConnected, input_shape: Shape) -> int:
+    return math.prod(input_shape) if isinstance(layer, FullyConnected) else input_shape[0] * layer.size**2
 
 
-def _fill(module: nn.Module, fan_in: int, gain: float, generator: torch.Generator | None) -> None:
+def _init_layer(module: nn.Module, fan_in: int, gain: float, generator: torch.Generator | None) -> None:
     bound = math.sqrt(gain / fan_in)
     with torch.no_grad():
         for name, parameter in module.named_parameters():
