@@ -1,4 +1,4 @@
-"""One file per algorithm, and the parameter server."""
+"""Distributed training strategies, one module per algorithm, and the parameter server."""
 
 from types import ModuleType
 
@@ -7,7 +7,15 @@ from anabranch.strategies.admm import ADMM
 from anabranch.strategies.allreduce import Allreduce
 from anabranch.strategies.async_local import AsyncLocal
 from anabranch.strategies.averaging import Averaging
-from anabranch.strategies.base import Staged, Strategy, as_it_is, carry_out
+from anabranch.strategies.base import (
+    ObjectiveWrapper,
+    Staged,  # deprecated
+    Strategy,
+    as_it_is,  # deprecated
+    carry_out,  # deprecated
+    identity_wrapper,
+    run_task,
+)
 from anabranch.strategies.bmuf import BMUF
 from anabranch.strategies.catalogue import CATALOGUE, strategy
 from anabranch.strategies.decoupled_diloco import DecoupledDiLoCo
@@ -18,7 +26,15 @@ from anabranch.strategies.elastic import Elastic, ElasticSync
 from anabranch.strategies.fetch_push import FetchAdd, FetchPut
 from anabranch.strategies.gossip import Gossip
 from anabranch.strategies.hogwild import Hogwild
-from anabranch.strategies.monitor import EpochReport, Journal, Monitor, Silent, TaskState, Throughput
+from anabranch.strategies.monitor import (
+    EpochReport,
+    Journal,
+    Monitor,
+    NullJournal,
+    Silent,  # deprecated
+    TaskState,
+    Throughput,
+)
 from anabranch.strategies.parameter_server.hosting import Hosting
 from anabranch.strategies.post_local import PostLocal
 from anabranch.strategies.project_adam import ProjectAdam
@@ -54,6 +70,8 @@ __all__ = [
     "Hosting",
     "Journal",
     "Monitor",
+    "NullJournal",
+    "ObjectiveWrapper",
     "Patience",
     "PostLocal",
     "ProjectAdam",
@@ -61,17 +79,19 @@ __all__ = [
     "Sandblaster",
     "Shard",
     "SignSGD",
-    "Silent",
+    "Silent",  # deprecated
     "SlowMo",
-    "Staged",
+    "Staged",  # deprecated
     "Stopping",
     "Strategy",
     "StreamingDiLoCo",
     "Task",
     "TaskState",
     "Throughput",
-    "as_it_is",
-    "carry_out",
+    "as_it_is",  # deprecated
+    "carry_out",  # deprecated
+    "identity_wrapper",
+    "run_task",
     "strategy",
 ]
 

@@ -1,23 +1,24 @@
-"""ADMM: a network in parts, of which each is trained by itself, held together by copies of the layers between them.
+"""ADMM: the parts of a network train independently, coupled by copies of the activations between them.
 
-Dziwulski, "Distributed neural network training", sections 5 and 6: the network is cut between machines, and both sides
-have the layer at the cut, as x and y. Equation 5.5 is minimised over both, in turns:
+Dziwulski, "Distributed neural network training", sections 5 and 6. The network is split across machines, and both
+sides of a boundary hold its activations, as x and y. Equation 5.5 is minimized by alternating these steps:
 
-    1. fix y, λ and β, and update x    the part above a cut: its weights, and its copy of the activities  `Tie.nearer`
-    2. fix x, λ and β, and update y    the part below: its weights, and so what it gives                  `Tie.cost`
-    3. fix x, y and β, and update λ    both sides, alike                                                  `Tie.pull`
-    4. β ← growth · β                                                                                     `Course`
+    1. fix y, λ and β, update x    the upper part updates its weights and its copy x     `Tie.update_copy`
+    2. fix x, λ and β, update y    the lower part updates its weights, and so its output `Tie.cost`
+    3. fix x, y and β, update λ    both parts make the same update                       `Tie.update_multiplier`
+    4. β ← growth · β                                                                    `PenaltySchedule`
 
-A part between two others does the first for the cut below it, and the second for the one above.
+A middle part does step 1 for its lower boundary and step 2 for its upper one. No gradient crosses a boundary, and no
+part waits for another within a minibatch.
 
-No gradient crosses a cut, and no part waits for another within a minibatch. The document leaves open, and ours are:
-that activities are tied, and not weights; the "gradient method" of steps 1 and 2, which is the update rule for weights,
-and a proximal step for copies, as in pdADMM (Wang et al. 2020); and that lower parts have no loss but their tie.
+The source leaves three choices open. Here, activations are tied rather than weights. The "gradient method" of steps 1
+and 2 is the optimizer for weights and a proximal step for copies, as in pdADMM (Wang et al. 2020). The only loss of a
+lower part is its coupling term.
 
-Deviations: β has a cap, and grows by less than 10, which would freeze all after a few rounds. The penalty is β/2. A
-copy begins each round as what the part below gives. All parts work at once, each with another group of examples
-(`admm_parts.py`), where pdADMM has them all work on the same ones, with old copies. With several workers, the weights
-of a part follow the mean gradient of all that have it.
+Deviations: β is capped, and grows by a factor below 10, because 10 would freeze training after a few rounds. The
+penalty is β/2. Each round initializes a copy with the output of the part below. All parts work concurrently on
+different groups of examples (`admm_parts.py`), whereas in pdADMM they work on the same examples with stale copies.
+With several workers, each part's gradient is averaged over the ranks that hold that part.
 """
 
 from collections.abc import Iterator
@@ -32,41 +33,43 @@ from anabranch.strategies.task import Task
 from anabranch.types import Step
 from anabranch.utils.fields import check_ranges, option
 
-_LARGEST = 1e6  # beyond it float32 has no digits left for anything but the penalty
+_MAX_PENALTY = 1e6  # above this, the penalty swamps all other terms in float32
 
 
 @declared(
     "admm",
-    "train parts of the network by themselves, tied by copies of layers",
+    "train parts of the network independently, coupled by copies of the activations between them",
     plain=True,
     steps="otherwise",
     counted=False,
 )
 @dataclass(frozen=True)
 class ADMM:
-    """Train the parts of a network by themselves, and pull their copies of the layers between them together."""
+    """ADMM training: parts of a network train independently, and a penalty aligns the activations between them."""
 
-    rule: Rule = option(DEFAULT_RULE, "the update rule of the weights", flag=None)
-    parts: int = option(2, "parts of the network, one after another, each on a rank of its own", least=1)
+    rule: Rule = option(DEFAULT_RULE, "optimizer of the weights", flag=None)
+    parts: int = option(2, "number of consecutive parts to split the network into, one per rank", least=1)
     penalty: float = option(
         0.01,
-        "penalty on the distance between copies, in the first round",
+        "initial penalty on the distance between the two copies of a boundary's activations",
         flag="copy_penalty",
         above=0,
-        most=_LARGEST,
+        most=_MAX_PENALTY,
         paper="β",
     )
-    growth: float = option(1.5, "times which the penalty grows in a round (the paper: 10)", flag="copy_growth", least=1)
-    cap: float = option(0.5, "the most that the penalty grows to", flag="copy_cap", above=0, most=_LARGEST)
-    steps: int = option(3, "updates of the copies of a minibatch, and of the weights", flag="copy_steps", least=1)
+    growth: float = option(
+        1.5, "factor by which the penalty grows each round (the paper uses 10)", flag="copy_growth", least=1
+    )
+    cap: float = option(0.5, "upper limit of the penalty", flag="copy_cap", above=0, most=_MAX_PENALTY)
+    steps: int = option(3, "updates of the activation copies and the weights per minibatch", flag="copy_steps", least=1)
     stride: float = option(
-        0.2, "how far copies go in an update, as a part of their size", flag="copy_stride", above=0, most=10
+        0.2, "step size of the activation copies, relative to their magnitude", flag="copy_stride", above=0, most=10
     )
     groups: int | None = option(
         None,
-        "groups in which examples go from part to part (1: the parts take turns)",
+        "number of groups of examples that are pipelined through the parts (with 1, the parts take turns)",
         flag="copy_groups",
-        usual="4 for each part",
+        usual="4 per part",
         least=1,
     )
 
@@ -74,7 +77,7 @@ class ADMM:
         check_ranges(self)
         if self.penalty > self.cap:
             raise UsageError(
-                f"{flag('copy_penalty')} {self.penalty:g} is above the most that it may grow to: use "
+                f"{flag('copy_penalty')} {self.penalty:g} exceeds the upper limit of the penalty. Use "
                 f"{flag('copy_cap')} {self.penalty:g} or more."
             )
 
@@ -86,16 +89,16 @@ class ADMM:
         part = task.objective.part()
         if part.count != self.parts:
             raise UsageError(
-                f"{type(self).__name__} trains {self.parts} parts of a network, which is here in {part.count}: use "
-                f"{flag('strategy')} admm, or an anabranch.ADMM as it is."
+                f"{type(self).__name__} expects a network in {self.parts} parts, but it has {part.count}. Use "
+                f"{flag('strategy')} admm, or pass an anabranch.ADMM object without wrapping or subclassing it."
             )
-        course = Course(self.penalty, self.growth, self.cap)  # β, which step 4 makes larger
-        own = TiedPart(task, comm, task.optimizer(self.rule, w), course, self.steps, self.stride, self.groups)
+        schedule = Course(self.penalty, self.growth, self.cap)  # step 4
+        tied_part = TiedPart(task, comm, task.optimizer(self.rule, w), schedule, self.steps, self.stride, self.groups)
         for _ in task.epochs(comm):
-            for turn in own.turns(task.epoch):
-                losses = own.improve(turn)  # step 1 for the cut below this part, step 2 for the one above
-                own.exchange(turn)
-                own.pull(turn)  # step 3
-                for loss, examples in own.told(turn, losses):
-                    yield task.tally(loss, examples)
-            task.note(own.figures())
+            for turn in tied_part.turns(task.epoch):
+                losses = tied_part.improve(turn)  # step 1 for the lower boundary, step 2 for the upper one
+                tied_part.exchange(turn)
+                tied_part.pull(turn)  # step 3
+                for loss, examples in tied_part.told(turn, losses):
+                    yield task.record_step(loss, examples)
+            task.log_metrics(tied_part.figures())

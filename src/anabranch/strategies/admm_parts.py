@@ -1,4 +1,18 @@
-"""One rank's part of a network, between its ties to the parts below and above: what each turn does with it."""
+"""One rank's part of a network under ADMM, and its coupling to the parts below and above.
+
+Adjacent parts each hold a copy of the activations at their boundary: x is the input of the upper part, and y is the
+output of the lower part. For each example, a Lagrange multiplier and a penalty couple them:
+
+    λᵀ (x − y) + β/2 ‖x − y‖²
+
+Groups of examples are pipelined through the parts from the top down, so that all parts work concurrently and still
+have their neighbors' latest copies. With three parts and four groups:
+
+    turn             0 1 2 3   4 5 6 7
+    part 2, on top   0 1 2 3   0 1 2 3
+    part 1           . 0 1 2   3 0 1 2
+    part 0           . . 0 1   2 3 0 1
+"""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -14,60 +28,45 @@ from anabranch.objectives.base import Cost
 from anabranch.optim import FlatOptimizer
 from anabranch.strategies.task import Task
 
-# Layers that two parts of a network share: each part has a copy, and a multiplier and a penalty pull them together.
-#
-# Between the copies x, with which the part above computes, and y, which the part below gives, stands for each example
-#
-#     λᵀ (x − y) + β/2 ‖x − y‖²
-#
-# Groups of examples go from part to part, from the top down, so that all parts work at once, and yet each has its
-# neighbours' latest copies. With three parts and four groups:
-#
-#     turn             0 1 2 3   4 5 6 7
-#     part 2, on top   0 1 2 3   0 1 2 3
-#     part 1           . 0 1 2   3 0 1 2
-#     part 0           . . 0 1   2 3 0 1
-
-
-_LEAST = 1e-4
-"""A move that copies may make which are all 0, as of units that nothing excites yet."""
+_MIN_STEP = 1e-4
+"""Minimum step size of the copies, so that they can move even when they are all 0, as with inactive units."""
 
 
 class Visit(NamedTuple):
-    """A group of examples, and how often it was with this part before."""
+    """A group of examples at one part of the network, and the round in which the part processes it."""
 
     round: int
     group: int
 
     def rows(self, examples: int, groups: int) -> Tensor:
-        """The positions of its examples in a shard."""
+        """Return the positions of the group's examples in the shard."""
         return torch.arange(self.group, examples, groups)
 
 
 def turns(groups: int, parts: int) -> int:
-    """In a round: all groups are with the top part once."""
+    """Return the number of pipeline turns in a round, in which the top part processes every group once."""
     return max(groups, parts)
 
 
 def visit(turn: int, part: int, groups: int, parts: int) -> Visit | None:
-    """The group that is with `part` in this `turn`, counted since training began; None: it waits."""
-    found = Visit(*divmod(turn - (parts - 1 - part), turns(groups, parts)))
-    return found if found.round >= 0 and found.group < groups else None
+    """Return the group of examples that `part` processes in pipeline step `turn`, or None if it is idle."""
+    current = Visit(*divmod(turn - (parts - 1 - part), turns(groups, parts)))
+    return current if current.round >= 0 and current.group < groups else None
 
 
 class Tie:
-    """A layer that two parts share, as one of them knows it, for all examples of its worker.
+    """One side's copy of the activations between two parts of a network, for all examples of a worker.
 
     Args:
-        examples: how many.
-        shape: of the layer.
-        like: a tensor of the dtype and on the device of the copies.
-        upper: whether it is the part above, which is told what the one below gives.
+        examples: Number of examples.
+        shape: Shape of one example's activations.
+        like: Tensor with the dtype and device of the copies.
+        upper: Whether this is the side of the upper part, which receives the lower part's output.
 
     Attributes:
-        x: [examples, …] the copy of the part above.
-        y: [examples, …] what the part below gives; nothing is kept there.
-        multiplier: λ [examples, …].
+        x: Input of the upper part, [examples, …].
+        y: Output of the lower part, [examples, …]. Empty on the lower side.
+        multiplier: Lagrange multiplier λ, [examples, …].
     """
 
     def __init__(self, examples: int, shape: tuple[int, ...], like: Tensor, *, upper: bool) -> None:
@@ -75,65 +74,71 @@ class Tie:
         self.y = like.new_zeros(examples if upper else 0, *shape)
 
     def tensors(self) -> dict[str, Tensor]:
-        """By their names."""
+        """Return the tensors to save in checkpoints, by name."""
         return {"x": self.x, "y": self.y, "multiplier": self.multiplier}
 
     def cost(self, rows: Tensor, penalty: float) -> Cost:
-        """Of what the part below gives for some examples, divided by β: half the squared distance from x + λ/β."""
+        """Return the lower part's loss function for `rows`: half the squared distance of its output from x + λ/β.
+
+        This is the coupling term divided by β.
+        """
         target = taken(self.x, rows).add(taken(self.multiplier, rows), alpha=1 / penalty)
         return lambda y: (y - target).square().sum() / (2 * len(target))
 
     def nearer(self, rows: Tensor, x: Tensor, gradient: Tensor, penalty: float, stride: float) -> Tensor:
-        """The next x of some examples: see `proximal`."""
+        """Return the activation copy `x` of the examples `rows` after one proximal step."""
         return proximal(x, gradient, taken(self.y, rows), taken(self.multiplier, rows), penalty, stride)
 
     def pull(self, rows: Tensor, y: Tensor, penalty: float) -> Tensor:
-        """λ ← λ + β (x − y); the squares of the copies' distance, and of x, both summed [2]."""
+        """Apply λ ← λ + β (x − y) to `rows`, and return the sums of (x − y)² and of x², as a tensor [2]."""
         x = taken(self.x, rows)
-        apart = x - y
-        put(self.multiplier, rows, taken(self.multiplier, rows) + penalty * apart)
-        return torch.stack([apart.square().sum(dtype=torch.float64), x.square().sum(dtype=torch.float64)])
+        difference = x - y
+        put(self.multiplier, rows, taken(self.multiplier, rows) + penalty * difference)
+        return torch.stack([difference.square().sum(dtype=torch.float64), x.square().sum(dtype=torch.float64)])
 
 
 def taken(copies: Tensor, rows: Tensor) -> Tensor:
-    """Those of some examples, whose numbers may be on the CPU."""
+    """Return `copies[rows]`. The indices may be on the CPU."""
     return copies.index_select(0, rows.to(copies.device))
 
 
 def put(copies: Tensor, rows: Tensor, values: Tensor) -> None:
-    """Have `values` in place of those of some examples."""
+    """Set `copies[rows]` to `values`. The indices may be on the CPU."""
     copies.index_copy_(0, rows.to(copies.device), values)
 
 
 def memory(layers: Sequence[int], examples: int, size: int) -> int:
-    """Bytes of the part that keeps the most of layers with so many units each, whose numbers have this `size`."""
+    """Return the largest number of bytes that any part of the network needs for its ADMM copies.
+
+    `layers` holds the number of units at each boundary, and `size` is the number of bytes per element.
+    """
     around = pairwise((0, *layers, 0))
     return max(3 * below + 2 * above for below, above in around) * examples * size
 
 
 def proximal(x: Tensor, gradient: Tensor, y: Tensor, multiplier: Tensor, penalty: float, stride: float) -> Tensor:
-    """The z with the least  gᵀ z + τ/2 ‖z − x‖² + λᵀ z + β/2 ‖z − y‖²: what x costs is taken for linear around x.
+    """Return the z that minimizes gᵀ z + τ/2 ‖z − x‖² + λᵀ z + β/2 ‖z − y‖², with the loss linearized around x.
 
-    τ is such that without λ and β all x would move by `stride` of their size, as the root of mean squares has it.
+    τ is chosen so that, without λ and β, the RMS of the step would be `stride` times the RMS of x.
     """
     size = x.square().mean().sqrt() * stride
-    near = gradient.square().mean().sqrt() / size.clamp_min(_LEAST)
-    return (near * x + penalty * y - multiplier - gradient) / (near + penalty)
+    tau = gradient.square().mean().sqrt() / size.clamp_min(_MIN_STEP)
+    return (tau * x + penalty * y - multiplier - gradient) / (tau + penalty)
 
 
-_GROUPS = 4  # for each part
+_GROUPS = 4  # per part
 _UP, _DOWN = 7401, 7402
 DISTANCE = "distance of copies"
 
 
 @dataclass(frozen=True)
 class Course:
-    """What the penalty β is in each round.
+    """The schedule of the ADMM penalty β, which grows geometrically up to a cap.
 
     Attributes:
-        first: in the first one.
-        growth: times which it is the one before.
-        cap: the most.
+        first: Penalty in the first round.
+        growth: Factor by which the penalty grows each round.
+        cap: Upper limit of the penalty.
     """
 
     first: float
@@ -141,7 +146,7 @@ class Course:
     cap: float
 
     def __call__(self, round: int) -> float:
-        """β of a round, counted from 0."""
+        """Return the penalty β for the zero-based `round`."""
         beta = self.first
         for _ in range(round if self.growth > 1 else 0):
             beta = min(beta * self.growth, self.cap)
@@ -149,144 +154,146 @@ class Course:
 
 
 class TiedPart:
-    """A part of a network with its copies of the layers that it shares.
+    """One rank's part of a network, with its copies of the activations at the part's boundaries.
 
     Args:
-        task: whose objective is the part.
-        team: the ranks that have the same part.
-        optimizer: of its weights.
-        course: of the penalty.
-        steps: for each minibatch, of the copies and of the weights that use them.
-        stride: how far copies go in an update, as a part of their size.
-        groups: of examples; None: as many as suit the parts.
+        task: Task whose objective is this part.
+        part_comm: Communicator of the ranks that hold the same part.
+        optimizer: Optimizer of the part's weights.
+        schedule: Schedule of the penalty.
+        steps: Updates per minibatch of the input copies and of the weights that use them.
+        stride: Step size of the copies, relative to their magnitude.
+        groups: Number of groups of examples. None chooses it from the number of parts.
     """
 
     def __init__(
         self,
         task: Task,
-        team: Communicator,
+        part_comm: Communicator,
         optimizer: FlatOptimizer,
-        course: Course,
+        schedule: Course,
         steps: int,
         stride: float,
         groups: int | None,
     ) -> None:
         self._shard, self._objective, self._optimizer = task.shard, task.objective, optimizer
-        self._team, self._course, self._steps, self._stride = team, course, steps, stride
+        self._part_comm, self._schedule, self._steps, self._stride = part_comm, schedule, steps, stride
         self._part = task.objective.part()
         self._replica, self._number = self._part.comm, self._part.number
         self._parts = self._part.count
-        usual = _GROUPS * self._parts if self._replica else 1
-        self._groups = min(groups or usual, task.shard.steps)
+        default_groups = _GROUPS * self._parts if self._replica else 1
+        self._groups = min(groups or default_groups, task.shard.steps)
         like, examples = task.objective.weights, len(task.shard)
-        takes, gives = self._part.shapes
-        self._below = Tie(examples, takes, like, upper=True) if self._number else None
-        self._above = Tie(examples, gives, like, upper=False) if self._number < self._parts - 1 else None
-        self._given = like  # to the part above, in this turn
-        self._apart = like.new_zeros(2, dtype=torch.float64)  # squares of the copies' distance, and of the copies
+        input_shape, output_shape = self._part.shapes
+        self._below = Tie(examples, input_shape, like, upper=True) if self._number else None
+        self._above = Tie(examples, output_shape, like, upper=False) if self._number < self._parts - 1 else None
+        self._output = like  # the output sent to the part above in this turn
+        self._squared_sums = like.new_zeros(2, dtype=torch.float64)  # sums of (x - y)² and of x²
         for name, tie in (("below", self._below), ("above", self._above)):
             for key, tensor in (tie or Tie(0, (), like, upper=False)).tensors().items():
                 task.keep(f"{name}.{key}", tensor)
         if not task.epoch:
-            self._begin()
+            self._init_copies()
 
     def turns(self, epoch: int) -> range:
-        """Those of an epoch, counted since training began."""
-        each = turns(self._groups, self._parts)
-        return range(epoch * each, (epoch + 1) * each)
+        """Return the indices of the pipeline turns in `epoch`, counted from the start of training."""
+        per_epoch = turns(self._groups, self._parts)
+        return range(epoch * per_epoch, (epoch + 1) * per_epoch)
 
     def improve(self, turn: int) -> list[float]:
-        """Update the weights, and the copies of the examples that are here; the losses of the minibatches."""
-        own = visit(turn, self._number, self._groups, self._parts)
-        if own is None:
+        """Update the weights and input copies on this turn's examples, and return the loss of each minibatch."""
+        current = visit(turn, self._number, self._groups, self._parts)
+        if current is None:
             return []
-        beta = self._course(own.round)
-        return [self._minibatch(rows, beta) for rows in self._shard.group(own.round, own.group, self._groups)]
+        beta = self._schedule(current.round)
+        return [
+            self._train_minibatch(rows, beta) for rows in self._shard.group(current.round, current.group, self._groups)
+        ]
 
     def exchange(self, turn: int) -> None:
-        """Hand this turn's copies to the part below, and to the one above what is given for its next examples."""
+        """Exchange activations with the adjacent parts: updated copies go down, and the next turn's outputs go up."""
         below, above, replica, sent = self._below, self._above, self._replica, []
         if replica and below and (rows := self._rows(turn, self._number)) is not None:
             sent.append(replica.isend(taken(below.x, rows), self._number - 1, _DOWN))
         if replica and above and (rows := self._rows(turn + 1, self._number + 1)) is not None:
-            self._given = self._gives(rows)
-            sent.append(replica.isend(self._given, self._number + 1, _UP))
+            self._output = self._forward(rows)
+            sent.append(replica.isend(self._output, self._number + 1, _UP))
         if replica and below and (rows := self._rows(turn + 1, self._number)) is not None:
-            replica.recv(room := taken(below.y, rows), self._number - 1, _UP)
-            put(below.y, rows, room)
+            replica.recv(buffer := taken(below.y, rows), self._number - 1, _UP)
+            put(below.y, rows, buffer)
         if replica and above and (rows := self._rows(turn, self._number + 1)) is not None:
-            replica.recv(room := taken(above.x, rows), self._number + 1, _DOWN)
-            put(above.x, rows, room)
+            replica.recv(buffer := taken(above.x, rows), self._number + 1, _DOWN)
+            put(above.x, rows, buffer)
         for request in sent:
             request.wait()
 
     def pull(self, turn: int) -> None:
-        """Update the multipliers of the examples that go into another round, on both sides of each cut."""
+        """Update the multipliers at both boundaries for the examples that begin a new round in the next turn."""
         for tie, upper in ((self._below, self._number), (self._above, self._number + 1)):
-            own = visit(turn + 1, upper, self._groups, self._parts) if tie else None
-            if tie and own and own.round:
-                rows = own.rows(len(self._shard), self._groups)
-                y = taken(tie.y, rows) if tie is self._below else self._given
-                self._apart += tie.pull(rows, y, self._course(own.round - 1))
+            upcoming = visit(turn + 1, upper, self._groups, self._parts) if tie else None
+            if tie and upcoming and upcoming.round:
+                rows = upcoming.rows(len(self._shard), self._groups)
+                y = taken(tie.y, rows) if tie is self._below else self._output
+                self._squared_sums += tie.pull(rows, y, self._schedule(upcoming.round - 1))
 
     def told(self, turn: int, losses: list[float]) -> list[tuple[float, int]]:
-        """For each minibatch of the top part its loss and its examples, on every part."""
+        """Broadcast the top part's minibatch losses to all parts, and return (loss, examples) for each minibatch."""
         top = visit(turn, self._parts - 1, self._groups, self._parts)
         if top is None:
             return []
         sizes = [len(rows) for rows in self._shard.group(top.round, top.group, self._groups)]
-        leads = self._number == self._parts - 1
-        found = torch.tensor(losses if leads else [0.0] * len(sizes), dtype=torch.float64)
+        is_top = self._number == self._parts - 1
+        top_losses = torch.tensor(losses if is_top else [0.0] * len(sizes), dtype=torch.float64)
         if self._replica:
-            self._replica.broadcast(found, root=self._parts - 1)
-        return list(zip(found.tolist(), sizes, strict=True))
+            self._replica.broadcast(top_losses, root=self._parts - 1)
+        return list(zip(top_losses.tolist(), sizes, strict=True))
 
     def figures(self) -> dict[str, float]:
-        """How far the copies were from each other in the epoch that ends, in comparison with their size."""
+        """Return the epoch's relative distance between the copies x and y as a named metric, and reset it."""
         if not self._replica:
             return {}
-        self._replica.allreduce(self._apart)
-        self._team.allreduce(self._apart)
-        if self._apart.is_meta:
+        self._replica.allreduce(self._squared_sums)
+        self._part_comm.allreduce(self._squared_sums)
+        if self._squared_sums.is_meta:
             return {}
-        apart, size = self._apart.tolist()
-        self._apart.zero_()
-        return {DISTANCE: sqrt(apart / size)} if size else {}
+        distance, size = self._squared_sums.tolist()
+        self._squared_sums.zero_()
+        return {DISTANCE: sqrt(distance / size)} if size else {}
 
-    def _begin(self) -> None:
-        """Give both copies of every layer what the first weights make of the examples."""
+    def _init_copies(self) -> None:
+        """Initialize both copies at every boundary with a forward pass under the initial weights."""
         if self._replica and self._below:
             self._replica.recv(self._below.y, self._number - 1, _UP)
             self._below.x.copy_(self._below.y)
         if self._replica and self._above:
             for rows in torch.split(torch.arange(len(self._shard)), self._shard.batch_size):
-                put(self._above.x, rows, self._gives(rows))
+                put(self._above.x, rows, self._forward(rows))
             self._replica.send(self._above.x, self._number + 1, _UP)
 
-    def _minibatch(self, rows: Tensor, beta: float) -> float:
-        """Some updates with these examples; the loss before them."""
-        batch = self._shard.taken(rows)
+    def _train_minibatch(self, rows: Tensor, beta: float) -> float:
+        """Update the weights and input copies on the examples `rows`, and return the loss before the updates."""
+        batch = self._shard.batch_at(rows)
         x = taken(self._below.y, rows) if self._below else batch.x
         cost = self._above.cost(rows, beta) if self._above else None
-        scale = beta if self._above else 1.0  # by which the tie's cost was divided, so that β changes no rate
+        scale = beta if self._above else 1.0  # `Tie.cost` is divided by β so that β does not change the learning rate
         losses = []
         for _ in range(self._steps if self._below else 1):
-            loss, to_weights, to_inputs = self._part.gradient(x, cost, batch.y)
-            if self._team.size > 1:
-                self._team.allreduce(to_weights, op="mean")
-            self._optimizer.step(to_weights)
-            if self._below and to_inputs is not None:
-                x = self._below.nearer(rows, x, to_inputs * (len(rows) * scale), beta, self._stride)
+            loss, weight_grad, input_grad = self._part.gradient(x, cost, batch.y)
+            if self._part_comm.size > 1:
+                self._part_comm.allreduce(weight_grad, op="mean")
+            self._optimizer.step(weight_grad)
+            if self._below and input_grad is not None:
+                x = self._below.nearer(rows, x, input_grad * (len(rows) * scale), beta, self._stride)
                 self._objective.applied(x.numel())
             losses.append(loss)
         if self._below:
             put(self._below.x, rows, x)
         return losses[0]
 
-    def _gives(self, rows: Tensor) -> Tensor:
-        return self._part.outputs(taken(self._below.x, rows) if self._below else self._shard.taken(rows).x)
+    def _forward(self, rows: Tensor) -> Tensor:
+        return self._part.outputs(taken(self._below.x, rows) if self._below else self._shard.batch_at(rows).x)
 
     def _rows(self, turn: int, part: int) -> Tensor | None:
-        """Positions of the examples that are with `part` in this turn."""
-        found = visit(turn, part, self._groups, self._parts)
-        return found and found.rows(len(self._shard), self._groups)
+        """Return the positions of the examples that `part` processes in `turn`, or None if it is idle."""
+        current = visit(turn, part, self._groups, self._parts)
+        return current and current.rows(len(self._shard), self._groups)

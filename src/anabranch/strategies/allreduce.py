@@ -1,16 +1,17 @@
 """Synchronous data-parallel SGD: the gradients of all workers are averaged at every step.
 
-Dean et al. 2012 and Chilimbi et al. 2014 measure themselves against it; with n workers it is the serial method on a
-batch n times as large (Goyal et al. 2017, equation 4).
+This is the baseline of Dean et al. 2012 and Chilimbi et al. 2014. With n workers it equals serial SGD on a batch n
+times as large (Goyal et al. 2017, equation 4).
 
-Deviation: the mean is over workers, not over examples. Batches of one step differ by at most one example in size, so
-an example's weight differs by at most 1 in the batch size. A penalty of the objective is divided by the examples of
-each worker's own minibatch, so that it weighs n times as much as on the joined one.
+Deviation: the mean is over workers, not over examples. The batches of one step differ in size by at most one example,
+so example weights differ by at most one part in the batch size. A regularization penalty is divided by each worker's
+own minibatch size, so it weighs n times as much as it would on the combined batch.
 
-With `push` vectors fully connected layers send errors and activations, and every rank multiplies (Xie et al. 2014).
+With `push="sufficient-factors"`, fully connected layers send their activations and output gradients, and every rank
+multiplies them (Xie et al. 2014).
 
-With `overlap` the last layers' gradients are on their way while those before are computed (Li et al. 2020, "PyTorch
-Distributed"), to the same bits.
+With `overlap`, the gradients of later layers are sent while those of earlier layers are computed (Li et al. 2020,
+"PyTorch Distributed"). The result is bitwise identical.
 """
 
 from collections.abc import Iterator
@@ -29,13 +30,26 @@ from anabranch.types import Batch, Step
 from anabranch.utils.fields import option
 
 
-@declared("allreduce", "average the gradients at every step", steps="together", self_contained=True)
+@declared(
+    "allreduce",
+    "synchronous SGD that averages the gradients at every step, like PyTorch DDP",
+    steps="together",
+    self_contained=True,
+)
 @dataclass(frozen=True)
 class Allreduce:
-    """Average the gradients at every step."""
+    """Synchronous data-parallel SGD that averages the gradients at every step, like PyTorch DDP.
 
-    rule: Rule = option(DEFAULT_RULE, "the update rule of all", flag=None)
-    overlap: bool = option(False, "send gradients while back-propagation goes on; hides a part of a slow network")
+    Example:
+        >>> import anabranch
+        >>> strategy = anabranch.Allreduce(anabranch.Rule("sgd", learning_rate=0.1), compress="bf16")
+        >>> strategy.compress
+        'bf16'
+        >>> result = anabranch.fit("mlp", "digits", strategy=strategy, workers=4)  # doctest: +SKIP
+    """
+
+    rule: Rule = option(DEFAULT_RULE, "optimizer of all workers", flag=None)
+    overlap: bool = option(False, "send gradients during the backward pass, to hide part of the communication time")
     compress: str = compression()
     balance: bool = balancing()
     push: Push = option(GRADIENTS, PUSH)
@@ -45,31 +59,31 @@ class Allreduce:
         check_push(self.push, self.compress)
         if self.push != GRADIENTS and (self.balance or self.overlap):
             raise UsageError(
-                f"{flag('push')} {self.push} multiplies what all have sent, and does not go with "
-                f"{flag('balance')} or {flag('overlap')}: leave one out."
+                f"{flag('push', self.push)} cannot be combined with {flag('balance')} or {flag('overlap')}. "
+                "Remove one of them."
             )
         if self.balance and self.overlap:
             raise UsageError(
-                f"{flag('balance')} weighs a gradient when all of it is there, and {flag('overlap')} sends it before: "
-                "leave one out."
+                f"{flag('balance')} cannot be combined with {flag('overlap')}, which sends a gradient before it can "
+                "be weighted. Remove one of them."
             )
 
     def run(self, task: Task, comm: Communicator) -> Iterator[Step]:
-        """Train in lockstep: every rank takes the same step with the mean gradient."""
+        """Train synchronously: every rank takes the same step with the mean gradient."""
         w = task.objective.weights  # [P]
         comm.broadcast(w, root=0)
         task.keep("weights", w)
         optimizer = task.optimizer(self.rule, w)
-        dealer = Dealer(task, comm) if self.balance and comm.size > 1 else None
-        mean = Averager(task, comm, self.compress, overlap=self.overlap, dealer=dealer, push=self.push)
+        balancer = Dealer(task, comm) if self.balance and comm.size > 1 else None
+        averager = Averager(task, comm, self.compress, overlap=self.overlap, dealer=balancer, push=self.push)
         for batches in task.epochs(comm, stepwise=True):
-            yield from in_lockstep(task, mean, optimizer, dealer.batches() if dealer else batches)
+            yield from in_lockstep(task, averager, optimizer, balancer.batches() if balancer else batches)
 
 
-def in_lockstep(task: Task, mean: Averager, optimizer: FlatOptimizer, batches: Iterator[Batch]) -> Iterator[Step]:
-    """One epoch, in which the gradients are averaged at every step."""
+def in_lockstep(task: Task, averager: Averager, optimizer: FlatOptimizer, batches: Iterator[Batch]) -> Iterator[Step]:
+    """Train for one epoch, averaging the gradients over all ranks at every step."""
     for batch in batches:
-        mean.price(optimizer.worth)
-        loss, g = mean.gradient(batch)
-        optimizer.step(g, task.unused(mean.comm))
+        averager.price(optimizer.worth)
+        loss, g = averager.gradient(batch)
+        optimizer.step(g, task.unused(averager.comm))
         yield task.step(loss, batch)

@@ -1,15 +1,15 @@
-"""Asynchronous local SGD: DiLoCo without waiting, by delayed Nesterov (DN) and steps by speed (DyLU).
+"""Asynchronous local SGD: DiLoCo with delayed Nesterov momentum (DN) and dynamic local updates (DyLU).
 
-Liu et al. 2024, "Asynchronous local-SGD training for language modeling", Algorithms 2 and 3, with c = 0. For the outer
-gradient g of each worker that arrives, of N:
+Liu et al. 2024, "Asynchronous local-SGD training for language modeling", Algorithms 2 and 3, with c = 0. With N
+workers, the server handles each outer gradient g as it arrives:
 
     S ← S + g;  θ ← θ - ε g / N
     every N-th time:  m ← β m + S / N;  θ ← θ - ε β m;  S ← 0
-    workers that arrive within a grace period go on from the same θ, for ⌊H · speed / the highest speed⌋ steps
+    workers that arrive within a grace period continue from the same θ, for ⌊H · speed / the highest speed⌋ steps
 
-Deviations: a worker keeps its shard, and the schedule follows the examples of all. The grace period is a part of the
-fastest worker's round. Speeds are measured, in each worker's last round. The last rounds are shortened to the steps
-that are left in the run.
+Deviations: a worker keeps its shard, and the learning rate schedule follows the examples of all workers. The grace
+period is a fraction of the fastest worker's round. Speeds are measured in each worker's last round. The last rounds
+are shortened to the steps that are left in the run.
 """
 
 from collections.abc import Iterator
@@ -29,25 +29,25 @@ from anabranch.types import Step
 from anabranch.utils.fields import check_ranges, option
 
 
-@declared("async-local", "diloco, each worker at its own pace; slow ones make fewer steps", steps="in rounds", gain=7)
+@declared("async-local", "asynchronous DiLoCo in which slow workers take fewer local steps", steps="in rounds", gain=7)
 @dataclass(frozen=True)
 class AsyncLocal:
-    """Local SGD around a server with delayed Nesterov momentum."""
+    """Asynchronous local SGD with a server that applies delayed Nesterov momentum (Liu et al. 2024)."""
 
-    rule: Rule = option(DEFAULT_RULE, "the inner optimizer, of each worker", flag=None)
-    every: int = option(50, "batches between two averages", least=1, paper="H")
+    rule: Rule = option(DEFAULT_RULE, "inner optimizer of each worker", flag=None)
+    every: int = option(50, "local steps between synchronizations", least=1, paper="H")
     grace: float = grace_option(0.1)
     outer_learning_rate: float = rate_option(0.7, "ε")
     outer_momentum: float = momentum_option(0.9, "β")
     compress: str = compression()
-    hosting: Hosting = option(SYNCER, "where the server is", flag=None)
+    hosting: Hosting = option(SYNCER, "placement of the server", flag=None)
 
     def __post_init__(self) -> None:
         check_ranges(self)
         check_syncer(self.hosting, self.compress)
 
     def run(self, task: Task, comm: Communicator) -> Iterator[Step]:
-        """Serve on the first rank, and learn on the others."""
+        """Run the server on rank 0, and train on the other ranks."""
         role = joined(task, comm, [slice(None)], self.rule, self.compress)
         return self._serve(task, role) if isinstance(role, Syncer) else role.train(self.every, delay=0)
 
@@ -58,34 +58,39 @@ class AsyncLocal:
         task.keep("arrivals", arrivals := torch.zeros(1, dtype=torch.int64))
         paces: dict[int, float] = {}
         arrived: dict[int, Push] = {}
-        left = task.shard.steps * (task.stopping.limit - task.epoch)  # steps of all workers that are not yet pushed
-        assigned = dict.fromkeys(syncer.known, min(self.every, left // n))  # steps of each worker's current round
+        steps_left = task.shard.steps * (
+            task.stopping.limit - task.epoch
+        )  # steps of all workers that are not yet pushed
+        assigned = dict.fromkeys(syncer.known, min(self.every, steps_left // n))  # steps of each worker's current round
         while syncer.known:
-            until = None
+            deadline = None
             while syncer.known.keys() - arrived.keys():
-                if push := syncer.receive(until):
+                if push := syncer.receive(deadline):
                     arrived[push.rank], paces[push.rank] = push, push.pace
-                    until = until or syncer.window(self.grace * self.every * min(paces.values()))
-                    left -= int(push.counts[0][0])
+                    deadline = deadline or syncer.window(self.grace * self.every * min(paces.values()))
+                    steps_left -= int(push.counts[0][0])
                     total += push.delta
                     w.sub_(push.delta, alpha=rate / n)
                     if not arrivals.add_(1) % n:
                         w.sub_(m.mul_(beta).add_(total, alpha=1 / n), alpha=rate * beta)
                         total.zero_()
-                elif until and syncer.clock() >= until:
+                elif deadline and syncer.clock() >= deadline:
                     break
             running = sum(assigned[rank] for rank in syncer.known.keys() - arrived.keys())
-            if running and running >= left:
+            if running and running >= steps_left:
                 continue  # the others finish the run; keep these workers waiting in case one of the others dies
             alive = {rank: pace for rank, pace in paces.items() if rank in syncer.known}
-            assigned.update(self._round_lengths(alive, arrived.keys() & alive.keys(), left - running))
+            assigned.update(self._round_lengths(alive, arrived.keys() & alive.keys(), steps_left - running))
             syncer.turn += 1
             yield from syncer.answer(list(arrived.values()), lambda push: assigned[push.rank])
             arrived.clear()
         yield from syncer.end()
 
     def _round_lengths(self, paces: dict[int, float], ranks: set[int], budget: int) -> dict[int, int]:
-        """Return the next round's steps for `ranks`, by their seconds per step, scaled down to `budget` in total."""
+        """Return the number of local steps in the next round for each of `ranks`.
+
+        Steps are inversely proportional to `paces` (seconds per step), and scaled down to about `budget` in total.
+        """
         fastest = min(paces.values(), default=0.0)
         full = {r: max(1, int(self.every * fastest / paces[r] + 1e-6)) if paces[r] else self.every for r in ranks}
         total = sum(full.values())

@@ -1,8 +1,8 @@
-"""Parallel training with averaged updates: replicas learn alone, then the mean of their updates is applied.
+"""Local SGD and FedAvg: replicas train independently, then the mean of their updates is applied.
 
 De Filippo De Grazia, Stoianov & Zorzi 2012, "Parallelization of deep networks", Table 1 (the flowchart). The step
-numbers below are the paper's; a star marks what its master node does. With `every` it is also local SGD (Stich
-2019, Algorithm 1).
+numbers below are the paper's; a star marks the steps of its master node. With `every` this is local SGD (Stich 2019,
+Algorithm 1).
 
     (1*) W⁰ = rand; D = D₁ ∪ … ∪ D_k      the model's initial weights; `sharding.shard`, the same on every rank
     (2)  D_j, W⁰ to every rank j          the task's shard; a broadcast
@@ -13,11 +13,11 @@ numbers below are the paper's; a star marks what its master node does. With `eve
     (7)  if not converged: go to (3)      `task.epochs` ends on all ranks together
     (8), (9*) the outputs become the next layer's data: `pretrain.py`, on the rank that holds them
 
-With `take_part` it is FedAvg (McMahan et al. 2017, Algorithm 1), and with `proximal` FedProx (Li et al. 2020).
+With `client_fraction` it is FedAvg (McMahan et al. 2017, Algorithm 1), and with `proximal` FedProx (Li et al. 2020).
 
-Deviations: the momentum of a replica is its own and is never averaged (the paper does not say). A run that does not end
-on a multiple of `every` averages once more, so that replicas end in agreement. Those who sit a round out still take
-part in its allreduce, with zeros.
+Deviations: each replica keeps its own momentum, which is never averaged (the paper does not specify this). A run that
+does not end on a multiple of `every` averages once more, so that all replicas end with the same weights. Workers that
+are not selected for a round still join its allreduce, and contribute zeros.
 """
 
 from collections.abc import Iterator
@@ -42,17 +42,28 @@ from anabranch.types import Batch, Step
 from anabranch.utils.fields import check_ranges, option
 
 
-@declared("averaging", "replicas learn alone, then their updates are averaged", self_contained=True)
+@declared("averaging", "local SGD or FedAvg: workers train independently and average their models", self_contained=True)
 @dataclass(frozen=True)
 class Averaging:
-    """Average the weight updates every so many batches."""
+    """Local SGD and FedAvg: workers train independently, and average their weights after `every` steps.
 
-    rule: Rule = option(DEFAULT_RULE, "the update rule of each replica", flag=None)
-    every: int | None = option(None, "batches between two averages", usual="an epoch", least=1, paper="H of local SGD")
+    Example:
+        >>> import anabranch
+        >>> local_sgd = anabranch.Averaging(every=16)
+        >>> fedavg = anabranch.Averaging(client_fraction=0.25)  # a quarter of the workers train in each epoch
+        >>> local_sgd.every, fedavg.client_fraction
+        (16, 0.25)
+        >>> result = anabranch.fit("mlp", "digits", strategy=fedavg, workers=8)  # doctest: +SKIP
+    """
+
+    rule: Rule = option(DEFAULT_RULE, "optimizer of each worker", flag=None)
+    every: int | None = option(None, "local steps between synchronizations", usual="one epoch", least=1, paper="H")
     compress: str = compression()
     balance: bool = balancing()
-    take_part: float = option(1.0, "the part of the workers that is drawn for a round", above=0, most=1, paper="C")
-    proximal: float = option(0.0, "how strongly a replica is pulled to the last average", least=0, paper="μ of FedProx")
+    take_part: float = option(1.0, "fraction of the workers that train in each round", above=0, most=1, paper="C")
+    proximal: float = option(
+        0.0, "strength of the FedProx term, which pulls a worker towards the last average", least=0, paper="μ"
+    )
     if TYPE_CHECKING:
         client_fraction: float = 1.0  # `declared` adds this name for `take_part`
 
@@ -61,31 +72,33 @@ class Averaging:
         check_compression(self.compress)
         if self.balance and self.take_part < 1:
             raise UsageError(
-                f"{flag('balance')} needs all workers in every round: leave it out, or {flag('take_part')}."
+                f"{flag('balance')} cannot be combined with {flag('take_part')} below 1. Remove one of them."
             )
 
     def run(self, task: Task, comm: Communicator) -> Iterator[Step]:
-        """Train replicas that leave, learn on their own shards, and rejoin."""
+        """Train on this rank's shard, and average the updates of all ranks after each round."""
         w = task.objective.weights  # [P]
         comm.broadcast(w, root=0)  # (2)
         common = w.clone()  # W^i
         task.keep("weights", w)
         task.keep("common", common)
-        drawn = max(1, round(self.take_part * comm.size))
-        gain = comm.size / drawn  # the others' updates are 0
+        n_selected = max(1, round(self.take_part * comm.size))
+        gain = comm.size / n_selected  # unselected workers contribute zeros to the mean
         if self.every is not None:
-            task.judged_by(mean_of(w) if gain == 1 else lambda ranks: common.lerp(mean_of(w)(ranks), gain))
+            task.evaluate_with(mean_of(w) if gain == 1 else lambda ranks: common.lerp(mean_of(w)(ranks), gain))
         optimizer = task.optimizer(self.rule, w)
-        dealer = Dealer(task, comm) if self.balance and comm.size > 1 else None
-        mean = Averager(task, comm, self.compress, dealer=dealer)
-        rounds = Rounds(task, optimizer, self.every, lambda: average_updates(w, common, mean, gain), dealer)
+        balancer = Dealer(task, comm) if self.balance and comm.size > 1 else None
+        averager = Averager(task, comm, self.compress, dealer=balancer)
+        rounds = Rounds(task, optimizer, self.every, lambda: average_updates(w, common, averager, gain), balancer)
         if gain > 1:
             task.pool_statistics()
-            rounds = replace(rounds, takes_part=lru_cache(1)(lambda n: task.shuffled(comm.size, n)[comm.rank] < drawn))
+            rounds = replace(
+                rounds, takes_part=lru_cache(1)(lambda n: task.random_permutation(comm.size, n)[comm.rank] < n_selected)
+            )
         if self.proximal:
             rounds = replace(rounds, descend=partial(self._proximal_step, task.objective, optimizer, common))
         for batches in task.epochs(comm, stepwise=True):  # (7)
-            yield from rounds.epoch(dealer.batches() if dealer else batches)  # (3) to (6)
+            yield from rounds.epoch(balancer.batches() if balancer else batches)  # (3) to (6)
         rounds.end()
 
     def _proximal_step(self, objective: Objective, optimizer: FlatOptimizer, common: Tensor, batch: Batch) -> float:
@@ -94,12 +107,15 @@ class Averaging:
         return loss
 
 
-def average_updates(w: Tensor, common: Tensor, mean: Averager, gain: float = 1) -> None:
-    """W^{i+1} = W^i + 1/k Σ (W_j - W^i): steps (4) to (6). `w` and `common` [P] leave as W^{i+1}."""
-    if mean.size == 1:
+def average_updates(w: Tensor, common: Tensor, averager: Averager, gain: float = 1) -> None:
+    """Average the updates of all ranks since the last synchronization, and apply the result to `w` and `common` [P].
+
+    These are steps (4) to (6): W^{i+1} = W^i + gain/k Σ (W_j - W^i), where `common` holds W^i and `w` holds W_j.
+    """
+    if averager.size == 1:
         common.copy_(w)  # The mean of one update is that update; computing W + (w - W) would only round it.
         return
     w.sub_(common)  # ΔW_j
-    mean(w)  # (4), (5*)
+    averager(w)  # (4), (5*)
     common.add_(w, alpha=gain)  # (5*)
     w.copy_(common)  # (6)

@@ -1,12 +1,11 @@
-"""Examples dealt out by speed: in every step each rank gets as many as it can compute while the others do.
+"""Load balancing: each step's examples are divided among the ranks in proportion to their speed.
 
-The examples of a step are those that all ranks would have without this, in one row. They are cut anew where ranks are
-found to be faster or slower:
+A step uses the same examples as without balancing. They are concatenated, and split again by the measured speeds:
 
-    as they are        | 0 1 2 3 | 4 5 6 7 | 8 9 a b |
+    equal speeds       | 0 1 2 3 | 4 5 6 7 | 8 9 a b |
     rank 2 is slow     | 0 1 2 3 4 | 5 6 7 8 9 | a b |
 
-So with gradients weighted by their examples, a step is the one that it would have been, but for roundings.
+Gradients are weighted by their number of examples, so the update is unchanged up to rounding.
 """
 
 from collections.abc import Iterator, Sequence
@@ -24,92 +23,92 @@ from anabranch.types import Batch
 
 
 class Dealer:
-    """Cuts the minibatches of all ranks for this one.
+    """A load balancer that sizes each rank's minibatches in proportion to its measured speed.
 
     Speeds are compared after 1, 2, 4, 8 … steps of an epoch.
 
     Args:
-        task: of this rank. What each rank's part is belongs to its checkpoints.
-        comm: who takes part.
+        task: This rank's task. The fraction of each rank is saved in its checkpoints.
+        comm: Communicator of the workers.
     """
 
     def __init__(self, task: Task, comm: Communicator) -> None:
         if task.shard.ordered:
             raise UsageError(
-                f"{flag('balance')} deals out any example to any worker, and a stream shows each its own part: leave "
-                "it out."
+                f"{flag('balance')} needs random access to the data, but the dataset is a stream. Remove "
+                f"{flag('balance')}."
             )
         self._task, self._comm = task, comm
-        self._parts = torch.full((comm.size,), 1 / comm.size, dtype=torch.float64)
-        task.keep("parts", self._parts)
-        self._round = torch.zeros(2, dtype=torch.float64)  # this rank's examples since the last `weight`, and all
+        self._fractions = torch.full((comm.size,), 1 / comm.size, dtype=torch.float64)
+        task.keep("parts", self._fractions)
+        self._round = torch.zeros(2, dtype=torch.float64)  # local and global examples since the last `weight` call
         task.keep("round", self._round)
         self._seconds, self._examples = 0.0, 0
-        self._whole = 0  # examples of the step, on all ranks
+        self._step_examples = 0  # examples in the current step, over all ranks
 
     def batches(self) -> Iterator[Batch]:
-        """This rank's minibatches of the task's epoch."""
+        """Yield this rank's minibatches for the task's current epoch."""
         task, shard = self._task, self._task.shard
-        rows, source = _rows(task), rows_in(task.epoch, shard.whole or shard.source)
+        rows, source = _global_batches(task), rows_in(task.epoch, shard.whole or shard.source)
         compared = 0
         for number, step in enumerate(rows):
             if number and number & (number - 1) == 0:
-                self._compare()
+                self._rebalance()
                 compared = number
-            self._whole = len(step)
-            yield next(iter(taken_each(source, [self._cut(step)], shard.dtype)))
+            self._step_examples = len(step)
+            yield next(iter(taken_each(source, [self._select_local(step)], shard.dtype)))
         if len(rows) > compared:
-            self._compare()
+            self._rebalance()
 
     @contextmanager
     def computing(self, batch: Batch) -> Iterator[None]:
-        """While it lasts this rank computes `batch`, and its speed is taken."""
+        """Time the computation of `batch` inside the context, to measure this rank's speed."""
         began = self._comm.clock()
         yield
         self._seconds += self._comm.clock() - began
         self._examples += len(batch)
-        self._round += torch.tensor([len(batch), self._whole])
+        self._round += torch.tensor([len(batch), self._step_examples])
 
     def weight(self) -> float:
-        """What this rank's work since the last call counts for, in a mean over ranks."""
-        own, whole = self._round.tolist()
+        """Return this rank's weight in a mean over ranks, from its share of the examples since the last call."""
+        local, total = self._round.tolist()
         self._round.zero_()
-        return own * self._comm.size / whole if whole else 1.0
+        return local * self._comm.size / total if total else 1.0
 
-    def _cut(self, rows: Tensor) -> Tensor:
-        """This rank's part of a step's examples."""
-        return torch.split(rows, shares(self._parts.tolist(), len(rows)))[self._comm.rank]
+    def _select_local(self, rows: Tensor) -> Tensor:
+        """Return this rank's slice of the examples of one step."""
+        return torch.split(rows, shares(self._fractions.tolist(), len(rows)))[self._comm.rank]
 
-    def _compare(self) -> None:
-        """Make parts of all ranks' speeds since the last time."""
+    def _rebalance(self) -> None:
+        """Gather the speeds of all ranks since the last call, and update each rank's fraction of the examples."""
         speed = torch.tensor([self._examples / self._seconds if self._seconds > 0 else 0.0], dtype=torch.float64)
         speeds = torch.empty(self._comm.size, dtype=torch.float64)
         self._comm.allgather(speed, speeds)
         self._seconds, self._examples = 0.0, 0
-        if bool((speeds > 0).all()):  # a world without time has none to compare
-            self._parts.copy_(speeds / speeds.sum())
+        if bool((speeds > 0).all()):  # a backend without a clock reports no speeds
+            self._fractions.copy_(speeds / speeds.sum())
 
 
 def shares(parts: Sequence[float], examples: int) -> list[int]:
-    """So many `examples` in these proportions, at least one each; what is left over goes to the fastest."""
-    found = [max(1, int(part * examples)) for part in parts]
-    while sum(found) > examples:
-        found[found.index(max(found))] -= 1
+    """Split `examples` into counts in the proportions `parts`, at least 1 each. The largest parts get the remainder."""
+    counts = [max(1, int(part * examples)) for part in parts]
+    while sum(counts) > examples:
+        counts[counts.index(max(counts))] -= 1
     fastest = sorted(range(len(parts)), key=lambda rank: -parts[rank])
-    for rank in fastest[: examples - sum(found)]:
-        found[rank] += 1
-    return found
+    for rank in fastest[: examples - sum(counts)]:
+        counts[rank] += 1
+    return counts
 
 
-def _rows(task: Task) -> list[Tensor]:
-    """The examples of each step of the epoch, those of all ranks one after the other."""
+def _global_batches(task: Task) -> list[Tensor]:
+    """Return the example indices of each step in the current epoch, concatenated over all ranks."""
     shard = task.shard
     size, seed, epoch = shard.size, shard.seed, task.epoch
-    each = [
+    per_rank = [
         [
             sharding.shard(shard.total, rank, size, seed)[positions]
             for positions in sharding.epoch_batches(shard.total, epoch, rank, size, seed, shard.batch_size)
         ]
         for rank in range(size)
     ]
-    return [torch.cat(step) for step in zip(*each, strict=True)]
+    return [torch.cat(step) for step in zip(*per_rank, strict=True)]

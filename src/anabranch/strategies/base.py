@@ -1,4 +1,4 @@
-"""What every strategy is: an SPMD program that reads like its paper."""
+"""The `Strategy` protocol: an SPMD training loop that follows the pseudocode of its paper."""
 
 from collections.abc import Callable, Iterator
 from typing import Protocol
@@ -11,29 +11,55 @@ from anabranch.types import Step
 
 
 class Strategy(Protocol):
-    """A frozen dataclass of hyper-parameters; every rank runs `run`, which yields one `Step` an update.
+    """A distributed training algorithm: a frozen dataclass of hyperparameters whose `run` method every rank calls.
 
-    It sees the task's objective and the communicator and nothing else. It ends when the task says so, at the same
-    point on every rank, with the same weights on every rank.
+    A strategy uses only the task and the communicator. It must stop when the task says so, at the same point on every
+    rank, and leave the same weights on every rank. `anabranch.testing.check_strategy` tests this.
+
+    Example:
+        >>> from dataclasses import dataclass
+        >>> import anabranch
+        >>> @dataclass(frozen=True)
+        ... class MeanGradient:
+        ...     rule: anabranch.Rule = anabranch.Rule("sgd", learning_rate=0.1)
+        ...
+        ...     def run(self, task, comm):
+        ...         weights = task.objective.weights
+        ...         comm.broadcast(weights, root=0)
+        ...         task.keep("weights", weights)  # save them in checkpoints
+        ...         optimizer = task.optimizer(self.rule, weights)
+        ...         for batches in task.epochs(comm):
+        ...             for batch in batches:
+        ...                 loss, gradient = task.objective.gradient(batch)
+        ...                 comm.allreduce(gradient, op="mean")
+        ...                 optimizer.step(gradient)
+        ...                 yield task.step(loss, batch)
+        >>> from anabranch.testing import check_strategy
+        >>> check_strategy(MeanGradient())  # doctest: +SKIP
     """
 
     def run(self, task: Task, comm: Communicator) -> Iterator[Step]:
-        """Train `task.objective.weights` in place."""
+        """Train `task.objective.weights` in place, and yield one `Step` per update."""
         ...
 
 
-Staged = Callable[[Objective, str, Communicator], Objective]
-"""What a world makes of the objective of the task so named on its way to the strategy: a simulated one charges it."""
+ObjectiveWrapper = Callable[[Objective, str, Communicator], Objective]
+"""A function with which a backend wraps the objective of a named task. The simulator uses it to add compute time."""
 
 
-def as_it_is(objective: Objective, name: str, comm: Communicator) -> Objective:  # noqa: ARG001
-    """`objective`, for worlds that take their own time."""
+def identity_wrapper(objective: Objective, name: str, comm: Communicator) -> Objective:  # noqa: ARG001
+    """Return `objective` unchanged. This is the `ObjectiveWrapper` of backends that run in real time."""
     return objective
 
 
-def carry_out(strategy: Strategy, task: Task, comm: Communicator, journal: Journal) -> None:
-    """Run `task` to its end under `strategy`, with an entry in the journal."""
+def run_task(strategy: Strategy, task: Task, comm: Communicator, journal: Journal) -> None:
+    """Train `task` to completion with `strategy`, and record its start and end in `journal`."""
     journal.begin(task.name, task.stopping.limit, task.shard.steps, task.epoch)
     for _ in strategy.run(task, comm):
         pass
     journal.end()
+
+
+Staged = ObjectiveWrapper  # deprecated
+as_it_is = identity_wrapper  # deprecated
+carry_out = run_task  # deprecated

@@ -1,4 +1,4 @@
-"""Looking up and creating strategies: built-in ones by name, and a user's by Python path, class or object."""
+"""Lookup and creation of strategies: built-in ones by name, and user-defined ones by Python path, class or object."""
 
 import inspect
 from collections.abc import Callable, Mapping
@@ -13,7 +13,7 @@ from anabranch.strategies.declaration import Capabilities, capabilities_of, decl
 from anabranch.strategies.parameter_server.hosting import Hosting
 from anabranch.utils.fields import to_stored_options
 from anabranch.utils.imports import Named, imported, is_path, raised
-from anabranch.utils.option_names import STRATEGY_ALIASES
+from anabranch.utils.option_names import STRATEGY_ALIASES, to_standard_value
 
 UserStrategy = Strategy | type[Strategy]
 """A strategy object or class that a program passes in place of a name."""
@@ -47,7 +47,7 @@ new one at the end."""
 
 
 class Options(dict[str, Any]):
-    """A strategy's options other than its update rule, by flag. Values of None are dropped."""
+    """A strategy's options other than its optimizer settings, by flag. Values of None are dropped."""
 
     def __init__(self, every: int | None = None, **others: Any) -> None:
         super().__init__({flag: value for flag, value in {"every": every, **others}.items() if value is not None})
@@ -56,7 +56,7 @@ class Options(dict[str, Any]):
 def _load_declaration(path: str) -> Capabilities:
     capabilities = declaration_of(resolve_name(f"anabranch.strategies.{path}"))
     if capabilities is None:
-        raise TypeError(f"{path} has no `declared` above its class")
+        raise TypeError(f"The strategy class {path} has no declared capabilities. Decorate it with @declared.")
     return capabilities
 
 
@@ -64,7 +64,9 @@ CATALOGUE: dict[str, Capabilities] = {entry.name: entry for entry in map(_load_d
 
 SELF_CONTAINED = tuple(name for name, entry in CATALOGUE.items() if entry.self_contained)
 
-_NAMED = Named("strategy", "class", "use a strategy of `anabranch train --help`, or a module in this folder.")
+_NAMED = Named(
+    "strategy", "class", "Use a strategy listed in `anabranch train --help`, or a module in the current directory."
+)
 
 
 def find(name: str) -> Capabilities:
@@ -76,21 +78,25 @@ def find(name: str) -> Capabilities:
     raise unknown_name("strategy", name, [*CATALOGUE, *STRATEGY_ALIASES])
 
 
-def inspect_strategy(given: UserStrategy) -> Capabilities:
+def inspect_strategy(user_strategy: UserStrategy) -> Capabilities:
     """Return the capabilities of a strategy class or object."""
-    return _inspect_factory(given, given.__name__) if isinstance(given, type) else capabilities_of(given)
+    return (
+        _inspect_factory(user_strategy, user_strategy.__name__)
+        if isinstance(user_strategy, type)
+        else capabilities_of(user_strategy)
+    )
 
 
 def _inspect_factory(factory: Callable[..., Strategy], name: str) -> Capabilities:
     """Return the capabilities of a user's class, or of a function that returns a strategy.
 
-    It receives the update rule if it has a parameter `rule`, the options that it declares, and the options of built-in
-    strategies that its parameters are named after. Its other parameters keep their defaults.
+    The factory receives the optimizer settings if it has a parameter `rule`, the options that it declares, and any
+    built-in options that match its parameter names. Its other parameters keep their defaults.
     """
     try:
         parameters = set(inspect.signature(factory).parameters)
     except (TypeError, ValueError) as error:
-        raise UsageError(f"{name} is no strategy: that is a class with run(task, comm).") from error
+        raise UsageError(f"{name} is not a strategy. Pass a class with a run(task, comm) method.") from error
     known_flags = {flag for entry in CATALOGUE.values() for flag in entry.takes}
     takes = {flag: field for flag, field in declared_flags(factory).items() if field in parameters}
     takes |= {flag: flag for flag in sorted(known_flags & parameters)}
@@ -107,9 +113,12 @@ def _inspect_factory(factory: Callable[..., Strategy], name: str) -> Capabilitie
 
 
 def check_is_strategy(candidate: object, name: str) -> None:
-    """Reject an object without a `run` method. `name` says where it came from."""
+    """Raise `UsageError` if `candidate` has no `run` method. `name` identifies its source in the message."""
     if not callable(getattr(candidate, "run", None)):
-        raise UsageError(f"{name} gives a {type(candidate).__name__} without run(task, comm): a strategy has that.")
+        raise UsageError(
+            f"{name} produced an object of type {type(candidate).__name__}, which is not a strategy. A strategy needs "
+            "a run(task, comm) method."
+        )
 
 
 def name_of(strategy: Strategy) -> str | None:
@@ -127,8 +136,8 @@ def strategy(name: str, rule: Rule, options: Mapping[str, Any]) -> Strategy:
 
     Args:
         name: The name of a built-in strategy, or a Python path `module:Class`.
-        rule: Its update rule, if it takes one.
-        options: Its other options, by flag.
+        rule: Optimizer settings, used if the strategy has an optimizer.
+        options: The strategy's other options, by flag.
 
     Raises:
         UsageError: The name is unknown, the strategy does not have an option, or a value is out of range.
@@ -136,12 +145,15 @@ def strategy(name: str, rule: Rule, options: Mapping[str, Any]) -> Strategy:
     return make_strategy(name, rule, to_stored_options(options))
 
 
-def make_strategy(name: str, rule: Rule, options: Mapping[str, Any], given: UserStrategy | None = None) -> Strategy:
-    """Create the strategy called `name`, or the `given` one, for which `name` only appears in error messages.
+def make_strategy(
+    name: str, rule: Rule, options: Mapping[str, Any], user_strategy: UserStrategy | None = None
+) -> Strategy:
+    """Create the strategy called `name`, or instantiate a user's class if one is passed.
 
-    A given object is returned as it is, with its own rule and options.
+    A user's object is returned unchanged, with its own optimizer and options. With a user's class or object, `name`
+    only appears in error messages.
     """
-    capabilities = find(name) if given is None else inspect_strategy(given)
+    capabilities = find(name) if user_strategy is None else inspect_strategy(user_strategy)
     for option, value in options.items():
         if option not in capabilities.takes:
             raise _unsupported_option(option, value, name)
@@ -150,9 +162,13 @@ def make_strategy(name: str, rule: Rule, options: Mapping[str, Any], given: User
         return capabilities.make(rule, **arguments)
     if capabilities.ruled:
         arguments["rule"] = rule
-    if given is None:
+    if user_strategy is None:
         return _call_factory(imported(name, _NAMED), name, arguments)
-    return _call_factory(given, given.__name__, arguments) if isinstance(given, type) else given
+    return (
+        _call_factory(user_strategy, user_strategy.__name__, arguments)
+        if isinstance(user_strategy, type)
+        else user_strategy
+    )
 
 
 def _call_factory(factory: Callable[..., Strategy], name: str, arguments: Mapping[str, Any]) -> Strategy:
@@ -167,9 +183,12 @@ def _call_factory(factory: Callable[..., Strategy], name: str, arguments: Mappin
 
 
 def _unsupported_option(option: str, value: Any, name: str) -> UsageError:
-    supporting = ", ".join(each for each, entry in sorted(CATALOGUE.items()) if option in entry.takes)
+    supporting = ", ".join(supported for supported, entry in sorted(CATALOGUE.items()) if option in entry.takes)
     if isinstance(value, Hosting):
         setting = f"{flag('server')} {value}"
     else:
-        setting = flag(option) if isinstance(value, bool) else f"{flag(option)} {value}"
-    return UsageError(f"{setting} does not go with {flag('strategy')} {name}: it goes with {supporting}.")
+        setting = flag(option) if isinstance(value, bool) else f"{flag(option)} {to_standard_value(option, value)}"
+    return UsageError(
+        f"{setting} cannot be combined with {flag('strategy')} {name}. Remove it, or use a strategy that supports it: "
+        f"{supporting}."
+    )

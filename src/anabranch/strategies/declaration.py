@@ -1,7 +1,7 @@
 """The capabilities of a strategy: everything that code outside a strategy knows about it.
 
-A built-in strategy states them with `@declared`. Those of a user's class or object are read from its attributes, here
-and nowhere else.
+A built-in strategy declares them with `@declared`. For a user-defined class or object, only this module infers them
+from its attributes.
 """
 
 import inspect
@@ -20,36 +20,41 @@ from anabranch.utils.option_names import STANDARD_NAMES, STANDARD_VALUES, to_sto
 SIGNED_RULE = Rule(learning_rate=0.001)
 S = TypeVar("S", bound=Strategy)
 Steps = Literal["together", "alone", "on springs", "in rounds", "late", "otherwise"]
-"""How workers take their steps, which determines the default learning rate.
+"""The ways in which workers take their steps, which determine the default learning rate.
 
-together: all workers take every step jointly. alone: each takes local steps between synchronizations. on springs: local
-steps with an elastic pull, which is weak for many workers. in rounds: local steps, and an outer momentum at each
-synchronization. late: each step starts from stale weights. otherwise: none of these.
+- "together": All workers take every step jointly.
+- "alone": Workers take local steps between synchronizations.
+- "on springs": Local steps with an elastic pull towards a center, which is weak for many workers.
+- "in rounds": Local steps, with an outer momentum at each synchronization.
+- "late": Each step starts from stale weights.
+- "otherwise": None of these.
 """
 
 
 @dataclass(frozen=True)
 class Capabilities:
-    """What a strategy accepts, needs and does. It holds no user code, so a `Config` that has one can be pickled.
+    """The options, requirements and properties of a strategy.
+
+    It holds no user code, so a `Config` that contains it can be pickled.
 
     Attributes:
         takes: The strategy's options, as a map from flag to field name.
-        hosting: Where an asynchronous strategy keeps the parameters (by default, for a class). None if synchronous.
-        ruled: Whether it has an update rule, and so a learning rate. A line search has none.
+        hosting: Where an asynchronous strategy keeps the parameters (the default, for a class). None if synchronous.
+        ruled: Whether it has an optimizer, and therefore a learning rate. A line search has none.
         plain: Whether momentum defaults to 0, as in its paper. Asynchrony itself acts like momentum.
-        counted: Whether a step is known to be one gradient, whose matrix products limit its speed.
+        counted: Whether a step is known to compute exactly one gradient, so that matmul time bounds its speed.
         one_node: Whether its workers need shared memory.
-        minimises: Whether it needs a function with its gradient, which contrastive divergence is not.
+        minimises: Whether it needs a loss function with a true gradient, which contrastive divergence lacks.
         foreseen: Whether a worker knows an epoch's batches in advance, so that data servers can prepare them.
         self_contained: Whether its workers are synchronous and need only their own batches, in order.
         controls_steps: Whether it acts inside the backward pass or skips rounds, which a user's own loop cannot do.
-        overwrites: Whether a worker's update replaces those that other workers have made in the meantime.
+        overwrites: Whether a worker's update replaces the concurrent updates of other workers.
         signed: Whether every weight moves by the learning rate, whatever the size of its gradient.
-        parts: The default number of parts into which it cuts the network, one per rank. None if it does not cut it.
+        parts: Default number of stages into which it splits the network, one per rank. None if it does not split it.
         steps: How its workers take their steps.
         gain: The factor by which an outer momentum amplifies an update. None means the number of workers.
-        name: Its name on the command line. Empty for a user's strategy.
-        summary: Its line in `--help`.
+        name: Name on the command line. Empty for a user's strategy.
+        summary: Description in `--help`.
         kind: The class of a built-in strategy. None for a user's strategy.
     """
 
@@ -74,7 +79,7 @@ class Capabilities:
 
     @property
     def asynchronous(self) -> bool:
-        """Whether each worker runs at its own pace."""
+        """Whether the workers train without waiting for each other."""
         return self.hosting is not None
 
     @property
@@ -90,10 +95,10 @@ class Capabilities:
     @property
     def defaults(self) -> dict[str, Any]:
         """The defaults of a built-in strategy's options, by field name. Empty for a user's strategy."""
-        return {one.name: one.default for one in options_of(self.kind)} if self.kind else {}
+        return {option.name: option.default for option in options_of(self.kind)} if self.kind else {}
 
     def make(self, rule: Rule, **options: Any) -> Strategy:
-        """Create the built-in strategy from an update rule and options by their field names."""
+        """Create the built-in strategy from optimizer settings and from options given by field name."""
         if self.kind is None:
             raise TypeError("Only a built-in strategy can be created from its capabilities.")
         return self.kind(**options, **({"rule": rule} if self.ruled else {}))
@@ -119,8 +124,8 @@ def declared(
 ) -> Callable[[type[S]], type[S]]:
     """Return a decorator that records the `Capabilities` of a strategy dataclass.
 
-    The other capabilities follow from the fields: `rule` receives the update rule, `hosting` the location of the
-    parameters, and `parts` cuts the network. Declare each field with `anabranch.utils.fields.option`; its help is
+    The other capabilities follow from the fields: `rule` receives the optimizer settings, `hosting` the location of the
+    parameters, and `parts` splits the network. Declare each field with `anabranch.utils.fields.option`; its help is
     appended to the docstring of the class.
     """
 
@@ -148,7 +153,7 @@ def declared(
         _accept_standard_names(kind)
         if kind.__doc__:  # python -OO removes docstrings
             attributes = "".join(
-                f"    {_get_standard_name(one)}: {_describe_option(one)}\n" for one in options_of(kind)
+                f"    {_get_standard_name(option)}: {_describe_option(option)}\n" for option in options_of(kind)
             )
             kind.__doc__ = f"{inspect.cleandoc(kind.__doc__)}\n\nAttributes:\n{attributes}"
         return kind
@@ -159,7 +164,7 @@ def declared(
 def capabilities_of(strategy: Any) -> Capabilities:
     """Read the capabilities of a strategy object.
 
-    An object has its own rule and options, so the capabilities that only serve to choose those keep their defaults.
+    An object already has its optimizer and options, so the capabilities that only select defaults are not set.
     """
     hosting, exact = hosting_of(strategy), declaration_of(type(strategy))
     inherited = next(filter(None, map(declaration_of, type(strategy).__mro__)), None)
@@ -183,17 +188,17 @@ def declaration_of(kind: Any) -> Capabilities | None:
 def declared_flags(kind: Any) -> dict[str, str]:
     """Return the options that a class declares, as a map from flag to field name."""
     declares = isinstance(kind, type) and is_dataclass(kind)
-    return {one.flag: one.name for one in options_of(kind) if one.flag is not None} if declares else {}
+    return {option.flag: option.name for option in options_of(kind) if option.flag is not None} if declares else {}
 
 
 def rule_of(strategy: object) -> Rule | None:
-    """Return the update rule of a strategy object, or None if it has none."""
+    """Return the optimizer settings of a strategy object, or None if it has none."""
     rule = getattr(strategy, "rule", None)
     return rule if isinstance(rule, Rule) else None
 
 
 def hosting_of(strategy: Any) -> Hosting | None:
-    """Return the `hosting` of a strategy object, or its default for a class. None if there is none."""
+    """Return where a strategy object or class keeps its parameters (its `hosting`), or None if it has no such field."""
     hosting = getattr(strategy, "hosting", None)
     return hosting if isinstance(hosting, Hosting) else None
 
@@ -207,30 +212,32 @@ def _accept_standard_names(kind: Any) -> None:
 
     The fields keep their stored names, which pickles and saved estimators contain.
     """
-    options = [one for one in options_of(kind) if one.flag in STANDARD_NAMES or one.flag in STANDARD_VALUES]
+    options = [option for option in options_of(kind) if option.flag in STANDARD_NAMES or option.flag in STANDARD_VALUES]
     if not options:
         return
     init = kind.__init__
 
     @wraps(init)
     def init_with_standard_names(self: Any, *args: Any, **kwargs: Any) -> None:
-        for one in options:
+        for option in options:
             # The standard name wins, because `dataclasses.replace` passes the previous value under the stored one.
-            if (name := _get_standard_name(one)) in kwargs or (name := one.name) in kwargs:
-                kwargs[one.name] = to_stored_value(one.flag or "", kwargs.pop(name))
+            if (name := _get_standard_name(option)) in kwargs or (name := option.name) in kwargs:
+                kwargs[option.name] = to_stored_value(option.flag or "", kwargs.pop(name))
         init(self, *args, **kwargs)
 
     kind.__init__ = init_with_standard_names
-    for one in options:
-        if one.flag in STANDARD_NAMES:
-            setattr(kind, _get_standard_name(one), property(attrgetter(one.name)))
+    for option in options:
+        if option.flag in STANDARD_NAMES:
+            setattr(kind, _get_standard_name(option), property(attrgetter(option.name)))
 
 
 def _skips_rounds(strategy: Any) -> bool:
-    share = getattr(strategy, "take_part", 1)
-    return isinstance(share, int | float) and share < 1  # a user's strategy may mean something else by the name
+    fraction = getattr(strategy, "take_part", 1)
+    return isinstance(fraction, int | float) and fraction < 1  # a user's strategy may mean something else by the name
 
 
-def _describe_option(one: Option) -> str:
-    paper = f" ({one.paper} in the paper)" if one.paper else ""
-    return f"{one.help}{paper}{'' if one.flag is None else f'; {one.usual} unless given'}."
+def _describe_option(option: Option) -> str:
+    """Return the description of an option for the `Attributes:` section of its strategy's docstring."""
+    paper = f" ({option.paper} in the paper)" if option.paper else ""
+    default = "" if option.flag is None else f" Default: {option.usual}."
+    return f"{option.help[:1].upper()}{option.help[1:]}{paper}.{default}"

@@ -1,7 +1,7 @@
-"""Decoupled DiLoCo: a syncer merges each fragment from the learners that are there, and waits for no others.
+"""Decoupled DiLoCo: a server (the syncer) merges each weight fragment from a quorum of workers (the learners).
 
 Douillard et al. 2026, "Decoupled DiLoCo for resilient distributed pre-training". Algorithm 1, the learner, is in
-`parameter_server/syncer.py`. Algorithm 2, the syncer, when it is fragment p's turn:
+`parameter_server/syncer.py`. This module has Algorithm 2, the syncer. For fragment p:
 
     9       wait for K learners, and then for a grace window
     12      pull the fragment from the others
@@ -10,10 +10,11 @@ Douillard et al. 2026, "Decoupled DiLoCo for resilient distributed pre-training"
     21      Θ_p ← OuterOpt(Θ_p, Δ)
     24      send Θ_p, which overwrites the learner's
 
-Deviations: a learner pushes by itself when its steps are made, which spares a round trip. It takes the answer after
-τ steps. It waits for a late one when its next push is due, or at once with a full quorum or a single fragment; the
-paper's never waits. The window is a part of the time that the quorum took. Fragments are as in `streaming_diloco.py`,
-and each is merged as a whole. A learner that was away gets what it missed from the syncer, not from a peer.
+Deviations: a learner pushes as soon as it has finished its steps, which saves a round trip, and applies the reply τ
+steps later. It waits for a late reply when its next push is due, or immediately with a full quorum or a single
+fragment; in the paper it never waits. The grace window is a fraction of the time that the quorum took. Fragments are
+those of `streaming_diloco.py`, and each is merged as one vector. A learner that fell behind gets the updates that it
+missed from the syncer, not from a peer.
 """
 
 import math
@@ -41,26 +42,28 @@ from anabranch.utils.fields import check_ranges, option
 Merge = Literal["radial", "mean"]
 
 
-@declared("decoupled-diloco", "streaming-diloco that goes on without slow or absent workers", steps="in rounds", gain=7)
+@declared("decoupled-diloco", "Streaming DiLoCo that skips slow or failed workers", steps="in rounds", gain=7)
 @dataclass(frozen=True)
 class DecoupledDiLoCo:
-    """Learners around a syncer."""
+    """Streaming DiLoCo with a server that merges the updates of a quorum of workers (Douillard et al. 2026)."""
 
-    rule: Rule = option(DEFAULT_RULE, "the inner optimizer, of each learner", flag=None, paper="InnerOpt")
-    every: int = option(24, "batches between two averages", least=1, paper="H")
+    rule: Rule = option(DEFAULT_RULE, "inner optimizer of each worker", flag=None, paper="InnerOpt")
+    every: int = option(24, "local steps between synchronizations", least=1, paper="H")
     fragments: int | None = fragments_option()
     delay: int | None = delay_option()
     quorum: float | None = option(
-        None, "the part of the workers that a merge waits for", usual="one worker", above=0, most=1, paper="K / M"
+        None, "fraction of the workers that a merge waits for", usual="one worker", above=0, most=1, paper="K / M"
     )
     grace: float = grace_option(1.0)
     merge: Merge = option(
-        "radial", "average the updates' lengths and directions apart, or the updates", metavar="radial|mean"
+        "radial",
+        "how to merge updates (radial: average their norms and directions separately; mean: average them directly)",
+        metavar="radial|mean",
     )
     outer_learning_rate: float = rate_option(0.4)
     outer_momentum: float = momentum_option(0.9)
     compress: str = compression()
-    hosting: Hosting = option(SYNCER, "where the syncer is", flag=None)
+    hosting: Hosting = option(SYNCER, "placement of the server", flag=None)
 
     def __post_init__(self) -> None:
         check_ranges(self)
@@ -70,7 +73,7 @@ class DecoupledDiLoCo:
             raise unknown_name("merge", self.merge, get_args(Merge))
 
     def run(self, task: Task, comm: Communicator) -> Iterator[Step]:
-        """Sync on the first rank, and learn on the others."""
+        """Merge updates on rank 0, and train on the other ranks."""
         plan = Fragments.of(self.every, self.fragments, self.delay)
         role = joined(task, comm, plan.slices(len(task.objective.weights)), self.rule, self.compress)
         if isinstance(role, Syncer):
@@ -79,8 +82,8 @@ class DecoupledDiLoCo:
         return role.train(self.every, plan.delay, waits=self.quorum == 1 or plan.count == 1)
 
     def _sync(self, task: Task, syncer: Syncer, plan: Fragments) -> Iterator[Step]:
-        cuts, late = plan.slices(len(task.objective.weights)), 0
-        outer = [task.optimizer(nesterov(self), task.objective.weights[cut]) for cut in cuts]
+        slices, n_late = plan.slices(len(task.objective.weights)), 0
+        outer = [task.optimizer(nesterov(self), task.objective.weights[fragment]) for fragment in slices]
         shortens = task.uses_correction("last round")
 
         def stride(_: Push) -> int:
@@ -88,30 +91,30 @@ class DecoupledDiLoCo:
             return min(steps, syncer.steps_left()) if shortens else steps
 
         while syncer.known:
-            pushes, called, began, until = dict[int, Push](), set[int](), syncer.clock(), None
+            pushes, called, start, deadline = dict[int, Push](), set[int](), syncer.clock(), None
             while awaited := syncer.known.keys() - pushes.keys():
                 if len(pushes) >= max(1, math.ceil((self.quorum or 0) * len(syncer.known) - 1e-9)):  # 9
-                    until = until or syncer.window(self.grace * (syncer.clock() - began))
+                    deadline = deadline or syncer.window(self.grace * (syncer.clock() - start))
                     if not (awaited := {rank for rank in awaited if syncer.known[rank] == syncer.turn}):
-                        break  # the others have missed a turn before
-                    if awaited - called:  # 12; a call may find that its learner is dead
+                        break  # the remaining learners already missed an earlier turn
+                    if awaited - called:  # 12; the request may reveal that a learner has failed
                         syncer.call(rank := min(awaited - called))
                         called.add(rank)
                         continue
-                if (push := syncer.receive(until)) and push.turn == syncer.turn:
+                if (push := syncer.receive(deadline)) and push.turn == syncer.turn:
                     pushes[push.rank] = push
                 elif push:
-                    late += 1
+                    n_late += 1
                     yield from syncer.answer([push], stride)
-                elif until and syncer.clock() >= until:
+                elif deadline and syncer.clock() >= deadline:
                     break
             present, p = [pushes[rank] for rank in sorted(pushes)], syncer.turn % plan.count
             self._step(outer[p], [(push.delta, *push.counts[p]) for push in present])
             syncer.turn += 1
-            task.note({"late pushes, dropped so far": late} if late else {})
+            task.log_metrics({"late pushes, dropped so far": n_late} if n_late else {})
             yield from syncer.answer(present, stride)  # 24
-        for p, cut in enumerate(cuts):
-            self._step(outer[p], [(push.delta[cut], *push.counts[p]) for push in syncer.farewells])
+        for p, fragment in enumerate(slices):
+            self._step(outer[p], [(push.delta[fragment], *push.counts[p]) for push in syncer.farewells])
         yield from syncer.end()
 
     def _step(self, outer: FlatOptimizer, updates: Sequence[tuple[Tensor, float, float]]) -> None:
@@ -122,7 +125,7 @@ class DecoupledDiLoCo:
 
 
 def merged(deltas: Tensor, weights: Tensor, how: Merge) -> Tensor:
-    """One update [n] of the `deltas` [learners, n], which count by their `weights` [learners]."""
+    """Merge the updates `deltas` [learners, n] into one update [n], weighted by `weights` [learners]."""
     shares = weights / weights.sum()
     if how == "mean":
         return shares @ deltas

@@ -1,7 +1,7 @@
-"""DeMo: each worker keeps a momentum of its own, and sends only its strongest frequencies.
+"""DeMo: each worker keeps a local momentum, and sends only its largest frequency components.
 
 Peng, Quesnelle & Kingma 2024, "DeMo: Decoupled momentum optimization", Algorithm 1, with the sign and the weight decay
-of their code:
+of the authors' code:
 
     m ← β m + η g
     q = the k largest coefficients of each chunk's discrete cosine transform
@@ -9,8 +9,8 @@ of their code:
     Q = each coefficient's mean over the workers that sent it          one allgather
     x ← x - η (sign(inverse(Q)) + λ x)
 
-Deviations: a tensor is filled up with zeros to whole chunks, where theirs looks for a divisor of its sides. Filters
-count as a matrix with a row for each.
+Deviations: a tensor is zero-padded to a multiple of the chunk size, whereas the authors' code searches for a divisor
+of each dimension. Convolution weights are treated as a matrix with one row per filter.
 """
 
 from collections.abc import Iterator
@@ -29,12 +29,12 @@ from anabranch.strategies.task import Task
 from anabranch.types import Step
 from anabranch.utils.fields import check_ranges, option
 
-_EFFORT = 60  # of three transforms and the choice, in updates of a weight
+_EFFORT = 60  # simulated cost of three transforms and the top-k selection, in updates per weight
 
 
 @declared(
     "demo",
-    "workers share the strongest frequencies of their momenta",
+    "workers exchange only the largest frequency components of their momentum",
     plain=True,
     steps="together",
     signed=True,
@@ -42,19 +42,19 @@ _EFFORT = 60  # of three transforms and the choice, in updates of a weight
 )
 @dataclass(frozen=True)
 class DeMo:
-    """Decoupled momentum."""
+    """Decoupled momentum: workers exchange the largest DCT coefficients of their momentum (Peng et al. 2024)."""
 
-    rule: Rule = option(SIGNED_RULE, "the update rule, which takes the signs for a gradient", flag=None)
-    local_momentum: float = option(0.999, "momentum of a worker's own gradients", least=0, below=1, paper="β")
-    chunk: int = option(64, "longest side of a chunk that is transformed", least=1, most=128, paper="s")
-    frequencies: int = option(32, "coefficients of each chunk that are sent", least=1, paper="k")
+    rule: Rule = option(SIGNED_RULE, "optimizer, which receives the signs as its gradient", flag=None)
+    local_momentum: float = option(0.999, "momentum of each worker's local gradients", least=0, below=1, paper="β")
+    chunk: int = option(64, "maximum side length of a chunk for the cosine transform", least=1, most=128, paper="s")
+    frequencies: int = option(32, "number of coefficients sent per chunk", least=1, paper="k")
     weight_decay: float = weight_decay_option()
 
     def __post_init__(self) -> None:
         check_ranges(self)
 
     def run(self, task: Task, comm: Communicator) -> Iterator[Step]:
-        """Train in lockstep."""
+        """Train synchronously, with the sign of the merged momentum components as the update."""
         check_undivided(comm, "demo")
         w = task.objective.weights  # [P]
         comm.broadcast(w, root=0)
@@ -63,17 +63,17 @@ class DeMo:
         optimizer, shapes = task.optimizer(self.rule, w), task.objective.shapes() or [w.shape]
         parts = zip(torch.split(m, [shape.numel() for shape in shapes]), shapes, strict=True)
         spectra = [Spectrum(part.view(shape[:1].numel(), -1), self.chunk, self.frequencies) for part, shape in parts]
-        sizes = [one.bytes for one in spectra]
-        mine, everyone = (w.new_empty(n, sum(sizes), dtype=torch.uint8) for n in (1, comm.size))
+        sizes = [codec.bytes for codec in spectra]
+        local_message, all_messages = (w.new_empty(n, sum(sizes), dtype=torch.uint8) for n in (1, comm.size))
         for batches in task.epochs(comm, stepwise=True):
             for batch in batches:
                 loss, g = task.objective.gradient(batch)
                 if not w.is_meta:
                     m.mul_(self.local_momentum).add_(g, alpha=optimizer.learning_rate)
-                    torch.cat([one.extracted() for one in spectra], out=mine[0])
-                comm.allgather(mine, everyone)
+                    torch.cat([codec.extracted() for codec in spectra], out=local_message[0])
+                comm.allgather(local_message, all_messages)
                 if not w.is_meta:
-                    received = zip(spectra, torch.split(everyone, sizes, 1), strict=True)
+                    received = zip(spectra, torch.split(all_messages, sizes, 1), strict=True)
                     merged = torch.cat([spectrum.merged(messages) for spectrum, messages in received])
                     optimizer.step(sign_update(merged.sign(), merged, w, self.weight_decay), task.unused(comm))
                 task.objective.applied(_EFFORT * len(w))
@@ -81,10 +81,10 @@ class DeMo:
 
 
 class Spectrum:
-    """The chunks of a `momentum` [rows, columns], and messages of their `k` largest coefficients.
+    """A codec for the `k` largest DCT coefficients of each chunk of a `momentum` matrix [rows, columns].
 
     Attributes:
-        bytes: of a message: for each coefficient a float32, and its place as an int16.
+        bytes: Size of a message, which has a float32 value and an int16 index for each coefficient.
     """
 
     def __init__(self, momentum: Tensor, chunk: int, k: int) -> None:
@@ -99,25 +99,25 @@ class Spectrum:
         self.bytes = 6 * self._chunks * self._k
 
     def extracted(self) -> Tensor:
-        """The message, which is taken out of the momentum."""
-        (down, across), (height, width) = self._counts, self._sides
-        whole = F.pad(self._m, (0, across * width - self._m.shape[1], 0, down * height - len(self._m)))
-        chunks = whole.view(down, height, across, width).transpose(1, 2)
+        """Subtract the largest DCT components from the momentum, and return them encoded as bytes."""
+        (chunk_rows, chunk_columns), (height, width) = self._counts, self._sides
+        padded = F.pad(self._m, (0, chunk_columns * width - self._m.shape[1], 0, chunk_rows * height - len(self._m)))
+        chunks = padded.view(chunk_rows, height, chunk_columns, width).transpose(1, 2)
         spectrum = (self._left @ chunks @ self._right.t()).reshape(self._chunks, -1)
-        places = spectrum.abs().topk(self._k, sorted=False).indices
-        values = spectrum.gather(1, places)
-        self._m -= self._inverse(spectrum.zero_().scatter_(1, places, values))
-        return torch.cat([x.flatten().view(torch.uint8) for x in (values.float(), places.short())])
+        indices = spectrum.abs().topk(self._k, sorted=False).indices
+        values = spectrum.gather(1, indices)
+        self._m -= self._inverse(spectrum.zero_().scatter_(1, indices, values))
+        return torch.cat([x.flatten().view(torch.uint8) for x in (values.float(), indices.short())])
 
     def merged(self, messages: Tensor) -> Tensor:
-        """What the `messages` [workers, bytes] say together, flat."""
+        """Average the DCT coefficients in `messages` [workers, bytes], and return their flattened inverse transform."""
         total, senders = self._m.new_zeros(2, self._chunks, self._size)
-        for message in messages:  # one by one: a GPU adds in any order
-            own, count = message.clone(), self._chunks * self._k
-            values = own[: 4 * count].view(torch.float32).view(-1, self._k).to(total)
-            places = own[4 * count :].view(torch.int16).view(-1, self._k).long()
-            total.scatter_add_(1, places, values)
-            senders.scatter_add_(1, places, torch.ones_like(values))
+        for message in messages:  # one at a time, because a GPU scatter adds in nondeterministic order
+            buffer, count = message.clone(), self._chunks * self._k
+            values = buffer[: 4 * count].view(torch.float32).view(-1, self._k).to(total)
+            indices = buffer[4 * count :].view(torch.int16).view(-1, self._k).long()
+            total.scatter_add_(1, indices, values)
+            senders.scatter_add_(1, indices, torch.ones_like(values))
         return self._inverse(total.div_(senders.clamp_(min=1))).flatten()
 
     def _inverse(self, spectrum: Tensor) -> Tensor:

@@ -1,4 +1,4 @@
-"""DiLoCo: replicas learn alone for hundreds of steps; their mean update is a gradient for an outer optimizer.
+"""DiLoCo: replicas take hundreds of local steps, and their mean update is the gradient of an outer optimizer.
 
 Douillard et al. 2023, "DiLoCo: Distributed low-communication training of language models", Algorithm 1:
 
@@ -11,10 +11,10 @@ Douillard et al. 2023, "DiLoCo: Distributed low-communication training of langua
         Δ(t) ← 1/k Σ (θ(t-1) - θ_i(t))                  `outer.py`
         θ(t) ← OuterOpt(θ(t-1), Δ(t))                   SGD with Nesterov's momentum
 
-The state of InnerOpt stays with its worker, and goes on from one outer step to the next.
+Each worker keeps the state of its InnerOpt across outer steps.
 
-Deviations: the inner rule is SGD unless another is given (`DiLoCo()`: without momentum). A run that does not end on a
-multiple of H makes one more outer step, with what was learnt since the last.
+Deviations: the default inner optimizer is SGD (without momentum for `DiLoCo()`). A run that does not end on a multiple
+of H takes one more outer step for the remaining inner steps.
 """
 
 from collections.abc import Iterator
@@ -33,17 +33,25 @@ from anabranch.utils.fields import check_ranges, option
 
 @declared(
     "diloco",
-    "averaging, rarely, by an outer optimizer; made for --optimizer adamw",
+    "infrequent averaging with an outer Nesterov optimizer; designed for --optimizer adamw",
     steps="in rounds",
     gain=7,  # 0.7 / (1 - 0.9)
     self_contained=True,
 )
 @dataclass(frozen=True)
 class DiLoCo:
-    """Inner steps alone, outer steps together."""
+    """Local training with infrequent synchronization through an outer Nesterov optimizer (Douillard et al. 2023).
 
-    rule: Rule = option(DEFAULT_RULE, "the inner optimizer, of each replica", flag=None, paper="InnerOpt")
-    every: int = option(500, "batches between two averages", least=1, paper="H")
+    Example:
+        >>> import anabranch
+        >>> strategy = anabranch.DiLoCo(anabranch.Rule("adamw", learning_rate=0.001), every=50)
+        >>> strategy.outer_learning_rate, strategy.outer_momentum
+        (0.7, 0.9)
+        >>> result = anabranch.fit("mlp", "digits", strategy=strategy, workers=4)  # doctest: +SKIP
+    """
+
+    rule: Rule = option(DEFAULT_RULE, "inner optimizer of each worker", flag=None, paper="InnerOpt")
+    every: int = option(500, "local steps between synchronizations", least=1, paper="H")
     outer_learning_rate: float = rate_option(0.7)
     outer_momentum: float = momentum_option(0.9)
     compress: str = compression()
@@ -53,5 +61,5 @@ class DiLoCo:
         check_compression(self.compress)
 
     def run(self, task: Task, comm: Communicator) -> Iterator[Step]:
-        """Train replicas that meet rarely."""
+        """Train on this rank's shard, and take an outer step with all ranks after each round."""
         return train_in_rounds(task, comm, self.rule, nesterov(self), self.every, self.compress)

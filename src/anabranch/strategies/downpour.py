@@ -1,4 +1,4 @@
-"""Downpour SGD: replicas fetch parameters and push gradients, each at its own pace.
+"""Downpour SGD: replicas asynchronously fetch parameters from a server and push gradients to it.
 
 Dean, Corrado, Monga et al. 2012, "Large scale distributed deep networks", Algorithm 1.1:
 
@@ -11,21 +11,21 @@ Dean, Corrado, Monga et al. 2012, "Large scale distributed deep networks", Algor
       if step mod n_push = 0 then STARTASYNCHRONOUSLYPUSHINGGRADIENTS; accruedgradients ← 0
       step ← step + 1
 
-So the first push follows the first batch. What is pushed are raw gradients, summed: the server owns its rate, and may
-have one for each parameter (Adagrad, section 4.1). Shards are fetched and updated one by one, so that a replica's
-parameters need not have existed together at any time. `warm_start`: one replica trains alone before the others begin.
+The first push therefore follows the first batch. Replicas push sums of raw gradients: the server owns the learning
+rate, which may be per parameter (Adagrad, section 4.1). Shards are fetched and updated independently, so a replica's
+parameters may mix several versions. With `warm_start`, one replica trains alone before the others begin.
 
-With `overlap` the two activities go on while the replica computes, as in the paper: parameters that have come are taken
-after the gradient, before the replica's own step, which they do not have yet; a push is waited for only when the next
-one is due. Without it, which is the default (docs/decisions.md), every fetch and push is waited
-for; then one replica with n_fetch = n_push = 1 does what its update rule does alone.
+With `overlap`, fetches and pushes run during computation, as in the paper. Fetched parameters are applied after the
+gradient and before the replica's local step, which they do not yet include. A push is awaited only when the next one
+is due. By default (see docs/decisions.md) every fetch and push blocks, so a single replica with n_fetch = n_push = 1
+matches serial training with the same optimizer.
 
-With `workers_per_replica` above 1 neighbours on a node share a replica's parameters, and update them without locks: see
+With `workers_per_replica` above 1, workers on a node share a replica's parameters and update them without locks: see
 parameter_server/replica.py.
 
-Deviations: at its end a replica pushes what it has accrued since its last push. The very first fetch is waited for.
-Where the server adapts its rates, a replica's own α is a tenth of the server's: the paper finds Adagrad's to be about
-an order of magnitude larger than a fixed one.
+Deviations: a replica pushes its remaining gradients at the end. The first fetch always blocks. With an adaptive server
+optimizer, the local α is a tenth of the server's, because the paper finds Adagrad's learning rate to be about an order
+of magnitude larger than a fixed one.
 """
 
 from collections.abc import Iterator
@@ -46,23 +46,23 @@ from anabranch.strategies.task import Task
 from anabranch.types import Step
 from anabranch.utils.fields import check_ranges, option
 
-WARM_START = "epochs, or a part of one, that the first worker trains alone"
-CAUTION = 10  # how much smaller a replica's own steps are than those of a server that adapts its rates (section 4.1)
+WARM_START = "epochs (may be fractional) that the first worker trains alone before the others start"
+LOCAL_RATE_DIVISOR = 10  # ratio of an adaptive server's learning rate to a replica's local one (section 4.1)
 
 
-@declared("downpour", "fetch parameters, push gradients, each worker at its own pace", plain=True, steps="late")
+@declared("downpour", "asynchronous SGD: workers fetch parameters and push gradients", plain=True, steps="late")
 @dataclass(frozen=True)
 class Downpour:
-    """Fetch parameters, push gradients, never wait for the other replicas."""
+    """Asynchronous SGD in which workers fetch parameters from a server and push gradients (Dean et al. 2012)."""
 
-    rule: Rule = option(DEFAULT_RULE, "the update rule of the server", flag=None)
-    n_fetch: int = option(1, "steps between two fetches", flag="fetch_every", least=1, paper="n_fetch")
-    n_push: int = option(1, "steps between two pushes", flag="push_every", least=1, paper="n_push")
+    rule: Rule = option(DEFAULT_RULE, "optimizer of the server", flag=None)
+    n_fetch: int = option(1, "steps between fetches", flag="fetch_every", least=1, paper="n_fetch")
+    n_push: int = option(1, "steps between pushes", flag="push_every", least=1, paper="n_push")
     overlap: bool = option(
-        False, "fetch and push while computing; hides a slow network, and makes gradients three times as stale or more"
+        False, "fetch and push during computation; hides communication time, but at least triples staleness"
     )
     warm_start: float = option(0.0, WARM_START, least=0, metavar="EPOCHS")
-    hosting: Hosting = option(WINDOW, "where the parameters are", flag=None)
+    hosting: Hosting = option(WINDOW, "placement of the shared parameters", flag=None)
     compress: str = compression()
     push: Push = option(GRADIENTS, PUSH)
     quorum: float | None = quorum_option()
@@ -75,26 +75,26 @@ class Downpour:
         check_replicas(self.workers_per_replica, self.hosting)
 
     def run(self, task: Task, comm: Communicator) -> Iterator[Step]:
-        """Train replicas at their own pace."""
+        """Train asynchronously, fetching parameters and pushing accumulated gradients."""
         update = Descend(self.rule)
-        travel = self.overlap, self.compress, self.push
-        plan = Plan(self.hosting, update, self.rule, *travel, self.quorum, self.workers_per_replica)
+        transfer_options = self.overlap, self.compress, self.push
+        plan = Plan(self.hosting, update, self.rule, *transfer_options, self.quorum, self.workers_per_replica)
         return asynchronous(task, comm, plan, self._work)
 
     def _work(self, task: Task, replica: Replica) -> Iterator[Step]:
-        alone, w = round(self.warm_start * task.shard.total), replica.parameters
-        accrued, course = torch.zeros_like(w), RateSchedule(self.rule)
-        owed = False
-        for step, batch in replica.batches(alone):
+        warm_start_examples, w = round(self.warm_start * task.shard.total), replica.parameters
+        accrued, schedule = torch.zeros_like(w), RateSchedule(self.rule)
+        has_unpushed = False
+        for step, batch in replica.batches(warm_start_examples):
             if step % self.n_fetch == 0:
                 replica.refresh()
             loss, g = replica.gradient(batch)
             accrued += g
             yield replica.step(loss, batch)
             replica.catch_up()
-            w.sub_(g, alpha=course.at(replica.epoch) / (1 if self.rule.name == "sgd" else CAUTION))
-            owed = step % self.n_push != 0 and not replica.at_end_of_pass
-            if not owed:
-                accrued = replica.push(accrued, course.worth)
-        if owed:
-            replica.push(accrued, course.worth)
+            w.sub_(g, alpha=schedule.at(replica.epoch) / (1 if self.rule.name == "sgd" else LOCAL_RATE_DIVISOR))
+            has_unpushed = step % self.n_push != 0 and not replica.at_end_of_pass
+            if not has_unpushed:
+                accrued = replica.push(accrued, schedule.worth)
+        if has_unpushed:
+            replica.push(accrued, schedule.worth)

@@ -1,6 +1,6 @@
-"""Elastic averaging SGD: workers explore on their own, tied to a centre by a spring.
+"""Elastic averaging SGD (EASGD): workers train independently, and an elastic force ties them to center weights.
 
-Zhang, Choromanska & LeCun 2015, "Deep learning with elastic averaging SGD". With c the centre, w a worker's weights,
+Zhang, Choromanska & LeCun 2015, "Deep learning with elastic averaging SGD". With c the center, w a worker's weights,
 τ the period and α = β / p for p workers:
 
     asynchronous (Algorithm 1), every τ steps of a worker       synchronous (equations 5 and 6), every τ steps of all
@@ -9,17 +9,17 @@ Zhang, Choromanska & LeCun 2015, "Deep learning with elastic averaging SGD". Wit
         c ← c + e                                                   c ← c + Σ e_i
         w ← w - η g                                                 w_i ← w_i - η g_i
 
-With g where w was before the exchange. All begin at one point. What is learnt is the centre, with which a task ends.
+The gradient g is taken at w before the exchange. All workers start from the same weights. The result is the center.
 
-With Nesterov's momentum μ in the workers' rule it is EAMSGD: v ← μ v - η g(x + μ v), x ← x + v - α (x - c). The weights
-that torch steps on are w = x + μ v, with a velocity b = -v / η. So the spring pulls at x = w + η μ b,
+With Nesterov momentum μ in the workers' optimizer it is EAMSGD: v ← μ v - η g(x + μ v), x ← x + v - α (x - c). PyTorch
+updates the weights w = x + μ v, with a velocity b = -v / η, so the elastic force acts on x = w + η μ b:
 
-        e = α (w + η μ b - c)             w ← w - e, which is x ← x - e, for b stays as it is
+        e = α (w + η μ b - c)             w ← w - e, which is x ← x - e because b is unchanged
 
-Deviations: the exchange comes after a worker's τ-th step, and not before its first, where w and c are equal; so the
-next g is taken where the exchange has left w. Workers that end between two exchanges make one more. Asynchronous worker
-and centre are shard by shard in step, not altogether. Where a schedule changes η or μ, the next g is still taken η μ b
-ahead by the old ones, and v = -η b changes with η. The command line's momentum is the plain one.
+Deviations: the exchange follows a worker's τ-th step instead of preceding its first, where w and c are equal, so the
+next g is taken at w after the exchange. Workers that end between two exchanges make one more. Asynchronous exchanges
+are consistent per shard, not across shards. When a schedule changes η or μ, the next g still looks ahead by η μ b with
+the old values, and v = -η b changes with η. The command line uses classical momentum.
 """
 
 from collections.abc import Iterator
@@ -42,15 +42,15 @@ from anabranch.types import Step
 from anabranch.utils.fields import check_ranges, option
 
 
-@declared("easgd", "elastic averaging, each worker at its own pace", steps="on springs")
+@declared("easgd", "asynchronous elastic averaging SGD", steps="on springs")
 @dataclass(frozen=True)
 class Elastic:
-    """Elastic averaging, each worker at its own pace."""
+    """Asynchronous elastic averaging SGD: workers are pulled towards shared center weights (Zhang et al. 2015)."""
 
-    rule: Rule = option(DEFAULT_RULE, "the update rule of each worker", flag=None)
-    every: int = option(10, "batches between two exchanges with the centre", least=1, paper="τ")
-    elasticity: float = option(0.9, "elasticity of the springs of all workers together", above=0, paper="β")
-    hosting: Hosting = option(WINDOW, "where the centre is", flag=None)
+    rule: Rule = option(DEFAULT_RULE, "optimizer of each worker", flag=None)
+    every: int = option(10, "local steps between exchanges with the center weights", least=1, paper="τ")
+    elasticity: float = option(0.9, "strength of the elastic force, summed over all workers", above=0, paper="β")
+    hosting: Hosting = option(WINDOW, "placement of the center weights", flag=None)
     compress: str = compression()
     quorum: float | None = quorum_option()
 
@@ -60,37 +60,37 @@ class Elastic:
         check_quorum(self.quorum, self.hosting)
 
     def run(self, task: Task, comm: Communicator) -> Iterator[Step]:
-        """Train workers on springs."""
+        """Train asynchronously, with a periodic elastic exchange between each worker and the center weights."""
         plan = Plan(self.hosting, Add(), self.rule, compress=self.compress, quorum=self.quorum)
         return asynchronous(task, comm, plan, self._work)
 
     def _work(self, task: Task, replica: Replica) -> Iterator[Step]:
         w, optimizer = replica.weights, task.optimizer(self.rule, replica.weights)
         alpha = self.elasticity / task.shard.size
-        centre, e = torch.empty_like(w), torch.empty_like(w)
+        center, e = torch.empty_like(w), torch.empty_like(w)
         replica.fetch()
-        owed = False
+        has_unpushed = False
         for step, batch in replica.batches():
             optimizer.advance(replica.epoch)
             loss = task.objective.descend(batch, optimizer)
             yield replica.step(loss, batch)
-            owed = (step + 1) % self.every != 0 and not replica.at_end_of_pass
-            if not owed:
-                replica.fetch(centre)
-                e = replica.push(stretch(w, optimizer.without_look_ahead(), centre, alpha, out=e))
-        if owed:
-            replica.fetch(centre)
-            replica.push(stretch(w, optimizer.without_look_ahead(), centre, alpha, out=e))
+            has_unpushed = (step + 1) % self.every != 0 and not replica.at_end_of_pass
+            if not has_unpushed:
+                replica.fetch(center)
+                e = replica.push(stretch(w, optimizer.without_look_ahead(), center, alpha, out=e))
+        if has_unpushed:
+            replica.fetch(center)
+            replica.push(stretch(w, optimizer.without_look_ahead(), center, alpha, out=e))
 
 
-@declared("easgd-sync", "elastic averaging, in step", steps="on springs", self_contained=True)
+@declared("easgd-sync", "synchronous elastic averaging SGD", steps="on springs", self_contained=True)
 @dataclass(frozen=True)
 class ElasticSync:
-    """Elastic averaging, all workers in step."""
+    """Synchronous elastic averaging SGD: workers are pulled towards shared center weights (Zhang et al. 2015)."""
 
-    rule: Rule = option(DEFAULT_RULE, "the update rule of each worker", flag=None)
-    every: int = option(10, "batches between two exchanges with the centre", least=1, paper="τ")
-    elasticity: float = option(0.9, "elasticity of the springs of all workers together", above=0, paper="β")
+    rule: Rule = option(DEFAULT_RULE, "optimizer of each worker", flag=None)
+    every: int = option(10, "local steps between exchanges with the center weights", least=1, paper="τ")
+    elasticity: float = option(0.9, "strength of the elastic force, summed over all workers", above=0, paper="β")
     compress: str = compression()
 
     def __post_init__(self) -> None:
@@ -98,36 +98,39 @@ class ElasticSync:
         check_compression(self.compress)
 
     def run(self, task: Task, comm: Communicator) -> Iterator[Step]:
-        """Train workers on springs; every rank has the centre."""
+        """Train with periodic synchronous elastic exchanges. Every rank holds a copy of the center weights."""
         w = task.objective.weights  # [P]
         comm.broadcast(w, root=0)
-        centre, e = w.clone(), torch.empty_like(w)
+        center, e = w.clone(), torch.empty_like(w)
         task.keep("weights", w)
-        task.keep("centre", centre)
+        task.keep("centre", center)
         optimizer, alpha = task.optimizer(self.rule, w), self.elasticity / comm.size
-        mean = Averager(task, comm, self.compress)
+        averager = Averager(task, comm, self.compress)
 
         def exchange() -> None:
-            mean.add_up(stretch(w, optimizer.without_look_ahead(), centre, alpha, out=e))
-            centre.add_(e)
+            averager.add_up(stretch(w, optimizer.without_look_ahead(), center, alpha, out=e))
+            center.add_(e)
 
-        def at_the_end(ranks: Communicator) -> Tensor:
-            """The centre, after the exchange that would end the task here."""
+        def final_weights(ranks: Communicator) -> Tensor:
+            """Return the center weights that would result if training stopped now."""
             if task.steps % self.every == 0:
-                return centre
-            ranks.allreduce(pull := (optimizer.without_look_ahead() - centre).mul_(alpha), op="sum")
-            return pull.add_(centre)
+                return center
+            ranks.allreduce(pull := (optimizer.without_look_ahead() - center).mul_(alpha), op="sum")
+            return pull.add_(center)
 
-        task.judged_by(at_the_end)
+        task.evaluate_with(final_weights)
         rounds = Rounds(task, optimizer, self.every, exchange)
         for batches in task.epochs(comm, stepwise=True):
             yield from rounds.epoch(batches)
         rounds.end()
-        w.copy_(centre)
+        w.copy_(center)
 
 
-def stretch(w: Tensor, x: Tensor, centre: Tensor, alpha: float, *, out: Tensor) -> Tensor:
-    """`out` becomes e = α (x - c), by which `w` comes nearer to `centre`; x is `w` without its look-ahead; all [P]."""
-    torch.sub(x, centre, out=out).mul_(alpha)
+def stretch(w: Tensor, x: Tensor, center: Tensor, alpha: float, *, out: Tensor) -> Tensor:
+    """Move `w` towards `center` by e = α (x - center), and return e in `out`.
+
+    `x` is `w` without its Nesterov look-ahead. All tensors have shape [P].
+    """
+    torch.sub(x, center, out=out).mul_(alpha)
     w -= out
     return out

@@ -1,4 +1,4 @@
-"""Asynchronous SGD as Ma 2014 has it: fetch, compute, update, put; and the same with an addition, which mends it.
+"""Asynchronous SGD after Ma 2014, whose workers overwrite the shared parameters, and a variant that adds updates.
 
 Ma 2014, "Parallel implementation of deep learning using MPI", Algorithm 4:
 
@@ -9,11 +9,10 @@ Ma 2014, "Parallel implementation of deep learning using MPI", Algorithm 4:
       parameters ← parameters + α * gradients
       StartPushingGradients(gradients)                   MPI_Put(parameters, ..., win)
 
-The put overwrites the parameters, and with them whatever other workers have put since this one's fetch: with n workers
-of equal speed about n - 1 updates of n are lost. `FetchAdd` pushes α * gradients with MPI_Accumulate instead, so that
-all are kept.
+The put overwrites every update that other workers have made since this worker's fetch. With n workers of equal speed,
+about n - 1 of every n updates are lost. `FetchAdd` pushes α * gradients with MPI_Accumulate instead, and loses none.
 
-Deviation: α * gradients is the step of any update rule of the worker's own (momentum stays with the worker).
+Deviation: α * gradients is replaced by a step of the worker's local optimizer, which keeps its own momentum.
 """
 
 from collections.abc import Iterator
@@ -34,13 +33,18 @@ from anabranch.types import Step
 from anabranch.utils.fields import check_ranges, option
 
 
-@declared("fetch-put", "fetch, learn, put, as Ma 2014 has it, each worker at its own pace", plain=True, overwrites=True)
+@declared(
+    "fetch-put",
+    "asynchronous SGD in which workers overwrite the shared parameters (Ma 2014)",
+    plain=True,
+    overwrites=True,
+)
 @dataclass(frozen=True)
 class FetchPut:
-    """Fetch, compute, update, put: what others have put meanwhile is lost."""
+    """Asynchronous SGD in which each worker overwrites the shared parameters, losing concurrent updates (Ma 2014)."""
 
-    rule: Rule = option(DEFAULT_RULE, "the update rule of each worker", flag=None)
-    hosting: Hosting = option(WINDOW, "where the parameters are", flag=None)
+    rule: Rule = option(DEFAULT_RULE, "optimizer of each worker", flag=None)
+    hosting: Hosting = option(WINDOW, "placement of the shared parameters", flag=None)
     quorum: float | None = quorum_option()
 
     def __post_init__(self) -> None:
@@ -48,7 +52,7 @@ class FetchPut:
         check_quorum(self.quorum, self.hosting)
 
     def run(self, task: Task, comm: Communicator) -> Iterator[Step]:
-        """Train workers that overwrite each other's parameters."""
+        """Train asynchronously: fetch the shared parameters, take a step, and overwrite them."""
         return asynchronous(task, comm, Plan(self.hosting, Put(), self.rule, quorum=self.quorum), self._work)
 
     def _work(self, task: Task, replica: Replica) -> Iterator[Step]:
@@ -66,13 +70,13 @@ class FetchPut:
             outgoing = replica.push(outgoing.copy_(w))
 
 
-@declared("fetch-add", "fetch-put, mended: what others have put meanwhile is kept", plain=True, steps="late")
+@declared("fetch-add", "asynchronous SGD in which workers add their updates, so none is lost", plain=True, steps="late")
 @dataclass(frozen=True)
 class FetchAdd:
-    """Fetch, compute, update, add: nothing is lost."""
+    """Asynchronous SGD in which each worker adds its update to the shared parameters, so no update is lost."""
 
-    rule: Rule = option(DEFAULT_RULE, "the update rule of each worker", flag=None)
-    hosting: Hosting = option(WINDOW, "where the parameters are", flag=None)
+    rule: Rule = option(DEFAULT_RULE, "optimizer of each worker", flag=None)
+    hosting: Hosting = option(WINDOW, "placement of the shared parameters", flag=None)
     compress: str = compression()
     quorum: float | None = quorum_option()
 
@@ -82,7 +86,7 @@ class FetchAdd:
         check_quorum(self.quorum, self.hosting)
 
     def run(self, task: Task, comm: Communicator) -> Iterator[Step]:
-        """Train workers that add their updates up."""
+        """Train asynchronously: fetch the shared parameters, take a step, and add the difference to them."""
         plan = Plan(self.hosting, Add(), self.rule, compress=self.compress, quorum=self.quorum)
         return asynchronous(task, comm, plan, self._work)
 

@@ -1,4 +1,4 @@
-"""The weights in fragments, which replicas bring together in turn: what Streaming and Decoupled DiLoCo share."""
+"""The schedule on which Streaming DiLoCo and Decoupled DiLoCo synchronize fragments of the weights in turn."""
 
 from dataclasses import dataclass
 from itertools import pairwise
@@ -11,20 +11,25 @@ _FRAGMENTS, _DELAY = 4, 2
 
 
 def fragments_option() -> Any:
-    """The field `fragments`."""
-    usual = f"{_FRAGMENTS}, or --every if that is less,"
-    return option(None, "equal parts of the weights, which are sent in turn", usual=usual, least=1, paper="P")
+    """Declare the `fragments` field of a strategy."""
+    default = f"{_FRAGMENTS} (fewer if --every is small)"
+    return option(None, "number of equal weight fragments, synchronized in turn", usual=default, least=1, paper="P")
 
 
 def delay_option() -> Any:
-    """The field `delay`."""
-    default = f"{_DELAY}, or less if --every is short,"
-    return option(None, "batches that a worker trains while a fragment travels", usual=default, least=0, paper="τ")
+    """Declare the `delay` field of a strategy."""
+    default = f"{_DELAY} (fewer if --every is small)"
+    return option(
+        None, "local steps that a worker takes while a fragment is in flight", usual=default, least=0, paper="τ"
+    )
 
 
 @dataclass(frozen=True)
 class Fragments:
-    """Each of `count` leaves once in `every` steps, and is back `delay` steps later; one travels at a time."""
+    """The schedule for synchronizing `count` fragments of the weights, one at a time.
+
+    Each fragment is sent once in `every` steps, and its result is applied `delay` steps later.
+    """
 
     every: int
     count: int
@@ -32,13 +37,13 @@ class Fragments:
 
     @classmethod
     def of(cls, every: int, count: int | None, delay: int | None) -> "Fragments":
-        """With what is left open as large as usual, or as fits."""
+        """Create and validate a schedule. A `count` or `delay` of None gets its default, reduced to fit `every`."""
         count = count or max(1, min(_FRAGMENTS, every // (delay or 1)))
         delay = min(_DELAY, every // count, every - 1) if delay is None else delay
-        if (least := count * max(delay, 1)) > every:
+        if (min_every := count * max(delay, 1)) > every:
             raise UsageError(
-                f"{flag('fragments')} {count} with {flag('delay')} {delay} travel one after another, for which "
-                f"{flag('every')} {every} leaves no time: use {flag('every')} {least} or more."
+                f"{flag('every')} {every} is too small to send {flag('fragments')} {count} one after another with "
+                f"{flag('delay')} {delay}. Use {flag('every')} {min_every} or more."
             )
         if delay >= every:  # the result would overwrite the weights just before the next update is taken from them
             raise UsageError(
@@ -48,13 +53,13 @@ class Fragments:
         return cls(every, count, delay)
 
     def slices(self, weights: int) -> list[slice]:
-        """Of so many weights."""
+        """Return each fragment's slice of a flat vector with `weights` elements."""
         return [slice(*ends) for ends in pairwise(weights * p // self.count for p in range(self.count + 1))]
 
     def leaves(self, turn: int) -> int:
-        """After how many steps the fragment `turn % count` leaves in this turn, counted from 0."""
+        """Return the step after which transfer number `turn` (zero-based) sends fragment `turn % count`."""
         return self.every + turn * self.every // self.count
 
     def latest(self, steps: int) -> int:
-        """The last turn that has begun after so many steps; below 0 before the first."""
+        """Return the index of the last fragment transfer that has started after `steps` steps, or below 0 if none."""
         return ((steps - self.every + 1) * self.count - 1) // self.every

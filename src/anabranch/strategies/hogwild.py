@@ -1,4 +1,4 @@
-"""Hogwild: workers update one shared memory without locks.
+"""Hogwild: workers update weights in shared memory without locks.
 
 Niu, Recht, Ré & Wright 2011, "Hogwild!: a lock-free approach to parallelizing stochastic gradient descent", section 3,
 Algorithm 1:
@@ -8,9 +8,9 @@ Algorithm 1:
       read current state x_e and evaluate G_e(x)     a copy of the shared weights, which others may be writing
       for v ∈ e do x_v ← x_v - γ b_v^T G_e(x)        an addition to the shared weights, which may undo others'
 
-Deviations: the paper's steps are sparse, each touching few weights, which is why they seldom collide; those of a
-network touch all of them. Its additions are atomic for each component; ours are not, and a few are lost (`Win` of MPI
-has atomic ones: use Downpour with windows). Its γ is multiplied by a constant after every pass; ours has a schedule.
+Deviations: the paper's updates are sparse and therefore rarely collide, whereas a neural network's updates touch all
+weights. The paper's additions are atomic per component. Here they are not, and a few are lost; for atomic additions,
+use Downpour with MPI windows. The paper multiplies γ by a constant after every pass; here γ follows a schedule.
 """
 
 from collections.abc import Iterator
@@ -31,23 +31,23 @@ from anabranch.utils.fields import option
 
 @declared(
     "hogwild",
-    "on memory that all share, without locks, each worker at its own pace",
+    "asynchronous SGD on shared memory, without locks",
     plain=True,
     steps="late",
     one_node=True,
 )
 @dataclass(frozen=True)
 class Hogwild:
-    """Read, compute, add, without a lock."""
+    """Asynchronous SGD in which the workers of one node update shared memory without locks (Niu et al. 2011)."""
 
-    rule: Rule = option(DEFAULT_RULE, "the update rule: plain SGD or Adagrad", flag=None)
-    hosting: ClassVar[Hosting] = Hosting("shared")  # always
+    rule: Rule = option(DEFAULT_RULE, "optimizer: SGD without momentum, or Adagrad", flag=None)
+    hosting: ClassVar[Hosting] = Hosting("shared")
 
     def __post_init__(self) -> None:
         self.hosting.check(Descend(self.rule))
 
     def run(self, task: Task, comm: Communicator) -> Iterator[Step]:
-        """Train workers on one memory."""
+        """Train asynchronously on weights in shared memory."""
         return asynchronous(task, comm, Plan(self.hosting, Descend(self.rule), self.rule), self._work)
 
     def _work(self, _task: Task, replica: Replica) -> Iterator[Step]:

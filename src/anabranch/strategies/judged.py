@@ -1,4 +1,4 @@
-"""What is judged at the end of an epoch, where that is not a worker's own weights."""
+"""The weights to evaluate at the end of an epoch, for strategies whose workers hold different weights."""
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -8,26 +8,29 @@ from torch import Tensor
 from anabranch.comm.base import Communicator
 
 Judged = Callable[[Communicator], Tensor]
-"""The weights [P] that a task would end in, if it ended here. Collective, and the same on every rank."""
+"""A collective function that returns the final weights [P] if training stopped now. All ranks get the same result."""
 
 
 def mean_of(w: Tensor) -> Judged:
-    """The mean of all replicas' weights, of which `w` [P] is this rank's."""
+    """Return a function for `Task.evaluate_with` that averages the weights `w` [P] over all ranks."""
 
     def mean(comm: Communicator) -> Tensor:
-        found = w.clone()
-        comm.allreduce(found, op="mean")
-        return found
+        average = w.clone()
+        comm.allreduce(average, op="mean")
+        return average
 
     return mean
 
 
 @contextmanager
-def lent(w: Tensor, other: Tensor) -> Iterator[None]:
-    """Let the task's weights `w` be `other` for a while."""
-    own = w.clone()
+def swap_weights(w: Tensor, other: Tensor) -> Iterator[None]:
+    """Overwrite the weights `w` with `other` for the duration of the context, then restore them."""
+    original = w.clone()
     w.copy_(other)
     try:
         yield
     finally:
-        w.copy_(own)
+        w.copy_(original)
+
+
+lent = swap_weights  # deprecated

@@ -3,32 +3,34 @@
 Every rank has a monitor, and its methods may be collective. To observe a run, write an `anabranch.Callback` instead.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 from torch import Tensor
 
 from anabranch.comm.base import Communicator
 from anabranch.types import Step
 
+_OLD_HOOK_NAMES = {"on_epoch_sync": "meet", "is_evaluating": "judges"}  # deprecated
+
 
 @dataclass(frozen=True)
 class EpochReport:
-    """One epoch, as all ranks have agreed on it.
+    """The results of one epoch, aggregated over all ranks.
 
     Attributes:
-        task: the task's name.
-        epoch: counted from 0.
-        error: what the stopping criterion watches; the mean over all examples of all ranks.
-        loss: the mean loss over the same examples.
-        examples: how many all ranks used.
-        steps: this rank's updates since the task began.
-        learning_rate: in force during the epoch; None of a strategy without an update rule.
-        last: whether the task ends with it.
-        quantity: what the error is: "reconstruction error", "loss", "RMS error".
-        figures: of the strategy's own, by their names.
-        remark: a sentence, where nothing is learnt.
+        task: Name of the task.
+        epoch: Zero-based index of the epoch.
+        error: Value that the stopping criterion monitors, averaged over the examples of all ranks.
+        loss: Mean training loss over the examples of all ranks.
+        examples: Number of examples that all ranks trained on.
+        steps: Number of updates on this rank since the task began.
+        learning_rate: Learning rate during the epoch, or None if the strategy has no optimizer.
+        last: Whether this is the last epoch of the task.
+        quantity: Name of the error, such as "reconstruction error", "loss" or "RMS error".
+        figures: Custom metrics of the strategy, by name.
+        remark: Warning if the loss shows no progress, otherwise empty.
     """
 
     task: str
@@ -45,25 +47,25 @@ class EpochReport:
 
 
 class Watch(Protocol):
-    """Looks whether anything is learnt."""
+    """A check that warns when the training loss shows no progress."""
 
     def __call__(self, epoch: int, steps: int, loss: float, *, last: bool) -> str:
-        """What is to be said after `epoch`, counted from 1, with this mean loss; nothing where it goes well.
+        """Return a warning about the mean `loss` of the one-based `epoch`, or "" if training is progressing.
 
-        Each worker has made so many `steps` in all.
+        `steps` is the total number of updates that each worker has made.
         """
         ...
 
 
 @dataclass(frozen=True)
 class Throughput:
-    """What one rank did since the epoch before.
+    """The examples that one rank processed in an epoch, and the time it spent computing and waiting.
 
     Attributes:
-        rank: among those of the task.
-        examples: that it used.
-        working: seconds by the world's clock, without those of waiting.
-        waiting: seconds for others, and for bytes; None where the world cannot tell.
+        rank: Rank within the task's communicator.
+        examples: Number of examples processed.
+        working: Seconds by the backend's clock, excluding waiting.
+        waiting: Seconds spent waiting for other ranks and for transfers, or None if the backend does not measure it.
     """
 
     rank: int
@@ -73,27 +75,29 @@ class Throughput:
 
     @property
     def rate(self) -> float:
-        """Examples a second of work."""
+        """Examples per second of working time."""
         return self.examples / self.working if self.working > 0 else 0.0
 
     @property
-    def share(self) -> float | None:
-        """Of its time in which it waited."""
+    def waiting_fraction(self) -> float | None:
+        """Fraction of the rank's time that it spent waiting, or None if unknown."""
         if self.waiting is None or not self.working + self.waiting:
             return None
         return self.waiting / (self.working + self.waiting)
 
+    share = waiting_fraction  # deprecated
+
 
 @dataclass(frozen=True)
 class TaskState:
-    """Where a rank's task stands: all that it needs to go on.
+    """The state that one rank needs to resume a task.
 
     Attributes:
-        errors: of the epochs so far; their number is the number of finished epochs.
-        steps: this rank's updates so far.
-        tensors: of the strategy, the update rule and the objective, by name.
-        ended: whether a monitor has ended the task.
-        position: minibatches of the running epoch that are done.
+        errors: Error of each finished epoch.
+        steps: Number of updates on this rank so far.
+        tensors: State of the strategy, the optimizers and the objective, by name.
+        ended: Whether a monitor has ended the task.
+        position: Number of minibatches finished in the current epoch.
     """
 
     errors: tuple[float, ...] = ()
@@ -104,69 +108,95 @@ class TaskState:
 
 
 class Monitor(Protocol):
-    """Watches one rank's task. `checkpoint_due`, `stop_signal` may differ between ranks: the task makes them agree."""
+    """An observer of one rank's task, which can also request a checkpoint or a stop.
+
+    The results of `checkpoint_due` and `stop_signal` may differ between ranks. The task combines them.
+    """
 
     def on_step(self, step: Step) -> None:
-        """An update was made."""
+        """Handle a finished update."""
         ...
 
     def on_epoch(self, report: EpochReport) -> object:
-        """An epoch has ended on all ranks. A true value of any rank ends the task with it, on all."""
+        """Handle a finished epoch. Return a true value on any rank to end the task on all ranks."""
         ...
 
-    def meet(self, comm: Communicator) -> None:
-        """All ranks of the task have come to the end of an epoch, which `on_epoch` will tell of. Collective."""
+    def on_epoch_sync(self, comm: Communicator) -> None:
+        """Run collective operations when all ranks have reached the end of an epoch, before `on_epoch`."""
         ...
 
-    def judges(self) -> bool:
-        """Whether `on_epoch` judges the task's weights; the same on every rank."""
+    def is_evaluating(self) -> bool:
+        """Return whether `on_epoch` evaluates the task's weights. The result must be the same on every rank."""
         ...
 
     def on_throughput(self, each: Sequence[Throughput], staleness: float | None = None) -> None:
-        """What each worker did in the epoch that `on_epoch` will tell of, and how stale its gradients were on average.
+        """Receive each worker's throughput in an epoch and the mean gradient staleness, before `on_epoch`.
 
-        Where workers go at their own pace; on the one rank that tracks the epochs.
+        Only asynchronous strategies call this, on the rank that tracks epochs.
         """
         ...
 
     def on_traffic(self, traffic: dict[str, Any]) -> None:
-        """Report the push and fetch statistics of an asynchronous task."""
+        """Receive the push and fetch statistics of an asynchronous task."""
         ...
 
     def checkpoint_due(self) -> bool:
-        """Whether this rank wants a checkpoint at the end of this epoch."""
+        """Return whether this rank requests a checkpoint at the end of this epoch."""
         ...
 
     def stop_signal(self) -> int:
-        """The number of the signal that asked this process to stop, or 0."""
+        """Return the number of the signal that asked this process to stop, or 0."""
         ...
 
     def save(self, state: TaskState, comm: Communicator) -> None:
-        """Write a checkpoint; called by all ranks of the task together."""
+        """Write a checkpoint. All ranks of the task call this together."""
         ...
+
+    if not TYPE_CHECKING:  # An implementation does not need the old names.
+
+        def meet(self, comm: Communicator) -> None:  # deprecated
+            """Call `on_epoch_sync`. This name is deprecated."""
+            self.on_epoch_sync(comm)
+
+        def judges(self) -> bool:  # deprecated
+            """Call `is_evaluating`. This name is deprecated."""
+            return self.is_evaluating()
+
+
+def get_hook(monitor: Monitor, name: str) -> Callable[..., Any]:
+    """Return the method `name` of `monitor`, or its deprecated spelling if the monitor overrides that one instead."""
+    old_name = _OLD_HOOK_NAMES[name]
+    for namespace in (getattr(monitor, "__dict__", {}), *map(vars, type(monitor).__mro__)):
+        if name in namespace or old_name in namespace:
+            is_current = name in namespace
+            break
+    else:  # a proxy with `__getattr__`
+        is_current = not hasattr(monitor, old_name)
+    hook: Callable[..., Any] = getattr(monitor, name if is_current else old_name)
+    return hook
 
 
 class Journal(Monitor, Protocol):
-    """Watches a run of several tasks, and knows what an earlier, broken-off run had done of them."""
+    """A `Monitor` for a run of several tasks, which also provides their saved progress when the run is resumed."""
 
     def is_finished(self, task: str) -> bool:
-        """Whether the task of this name was finished before."""
+        """Return whether the task named `task` has already finished."""
         ...
 
     def restored(self, task: str) -> TaskState | None:
-        """Where the task of this name stopped before, if it did."""
+        """Return the state from which to resume the task named `task`, or None if it starts from scratch."""
         ...
 
     def begin(self, task: str, epochs: int, steps: int, done: int) -> None:
-        """A task of at most `epochs` epochs of `steps` steps begins, `done` epochs of which were made before."""
+        """Record the start of a task of at most `epochs` epochs of `steps` steps, with `done` epochs finished."""
         ...
 
     def end(self) -> None:
-        """The task has ended."""
+        """Record the end of the current task."""
         ...
 
 
-class Silent:
+class NullJournal:
     """A `Journal` that ignores everything. Subclass it to observe a task in your own training loop.
 
     Attributes:
@@ -181,10 +211,10 @@ class Silent:
     def on_epoch(self, report: EpochReport) -> object:
         return None
 
-    def meet(self, comm: Communicator) -> None:
+    def on_epoch_sync(self, comm: Communicator) -> None:
         pass
 
-    def judges(self) -> bool:
+    def is_evaluating(self) -> bool:
         return False
 
     def on_throughput(self, each: Sequence[Throughput], staleness: float | None = None) -> None:
@@ -215,15 +245,26 @@ class Silent:
         pass
 
     def poll_requests(self, comm: Communicator) -> tuple[int, bool]:
-        """Return the signal that requests a stop, or 0, and whether to save; the same on all ranks. Collective."""
+        """Return the stop signal (or 0) and whether a checkpoint is due, as agreed by all ranks. Collective."""
         return 0, False
 
     def failover_state(self) -> dict[str, Any]:
-        """Return what another rank needs to take over if this one fails."""
+        """Return the state that another rank needs to take over if this one fails."""
         return {}
 
     def load_failover_state(self, state: dict[str, Any]) -> None:
-        """Restore the `failover_state` of the leading rank."""
+        """Restore the `failover_state` of the leader."""
 
     def take_over(self) -> None:
-        """Make this rank the one that records and shows the run."""
+        """Make this rank the leader, which records and displays the run."""
+
+    def meet(self, comm: Communicator) -> None:  # deprecated
+        """Call `on_epoch_sync`. This name is deprecated."""
+        self.on_epoch_sync(comm)
+
+    def judges(self) -> bool:  # deprecated
+        """Call `is_evaluating`. This name is deprecated."""
+        return self.is_evaluating()
+
+
+Silent = NullJournal  # deprecated

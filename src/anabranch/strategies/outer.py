@@ -1,14 +1,14 @@
-"""An outer optimizer: what replicas have learnt in a round is a gradient, on which SGD with momentum moves them all.
+"""The outer optimizer: SGD with momentum that treats the replicas' mean update in a round as a gradient.
 
-With W the common weights, and W_i those of replica i of N after a round that it began at W:
+With W the common weights, and W_i those of replica i of N after a round that started from W:
 
-    g = 1/N Σ (W - W_i)                      the outer gradient, which points away from what was learnt; one allreduce
+    g = 1/N Σ (W - W_i)                      the outer gradient, which is the negative mean update; one allreduce
     v ← μ v + g                              ⎫
     W ← W - η v, or with Nesterov's momentum ⎬ torch.optim.SGD on W, the same on every rank
     W ← W - η (g + μ v)                      ⎭
     W_i ← W
 
-η = 1 with μ = 0 is averaging. What the papers make of it is in `bmuf.py` and `diloco.py`.
+η = 1 with μ = 0 is plain model averaging. `bmuf.py` and `diloco.py` build on this module.
 """
 
 from collections.abc import Iterator
@@ -34,65 +34,66 @@ class Outer(Protocol):
 
     @property
     def outer_learning_rate(self) -> float:
-        """η."""
+        """Learning rate η of the outer optimizer."""
 
     @property
     def outer_momentum(self) -> float:
-        """μ."""
+        """Momentum μ of the outer optimizer."""
 
 
-def rate_option(default: float, paper: str = "the rate of OuterOpt") -> Any:
-    """The field `outer_learning_rate`."""
-    return option(default, "by which the averaged update is multiplied", above=0, paper=paper)
+def rate_option(default: float, paper: str = "the learning rate of OuterOpt") -> Any:
+    """Declare the `outer_learning_rate` field of a strategy."""
+    return option(default, "learning rate applied to the averaged update", above=0, paper=paper)
 
 
-def momentum_option(default: float, paper: str = "Nesterov's, of OuterOpt") -> Any:
-    """The field `outer_momentum`."""
+def momentum_option(default: float, paper: str = "the Nesterov momentum of OuterOpt") -> Any:
+    """Declare the `outer_momentum` field of a strategy."""
     return option(default, "momentum of the averaged updates", least=0, below=1, paper=paper)
 
 
 def nesterov(options: Outer) -> Rule:
-    """The outer optimizer of DiLoCo's family."""
+    """Return the settings of the outer Nesterov SGD optimizer that the DiLoCo variants use."""
     return Rule("sgd", options.outer_learning_rate, options.outer_momentum, nesterov=True)
 
 
 def train_in_rounds(
     task: Task, comm: Communicator, inner: Rule, outer: Rule, every: int | None, compress: str = NONE
 ) -> Iterator[Step]:
-    """Replicas that learn alone by the `inner` rule for `every` batches (None: an epoch), joined by the `outer` one.
+    """Alternate `every` local steps of the `inner` optimizer with one synchronized step of the `outer` optimizer.
 
-    `compress` says how the outer gradients travel.
+    If `every` is None, a round is one epoch. `compress` names the codec for the outer gradients.
     """
     w = task.objective.weights  # [P]
     comm.broadcast(w, root=0)
     common = w.clone()  # W
     task.keep("weights", w)
     task.keep("common", common)
-    optimizer, mean = task.optimizer(inner, w), Averager(task, comm, compress)
+    optimizer, averager = task.optimizer(inner, w), Averager(task, comm, compress)
     if outer.learning_rate == 1 and outer.momentum == 0:
-        rounds = Rounds(task, optimizer, every, lambda: average_updates(w, common, mean))  # of one worker, to the bit
-        ended = mean_of(w)
+        # With one worker, this is bitwise identical to serial training.
+        rounds = Rounds(task, optimizer, every, lambda: average_updates(w, common, averager))
+        final_weights = mean_of(w)
     else:
-        mover = task.optimizer(outer, common)
-        rounds = Rounds(task, optimizer, every, lambda: outer_step(w, common, mover, mean))
+        outer_optimizer = task.optimizer(outer, common)
+        rounds = Rounds(task, optimizer, every, lambda: outer_step(w, common, outer_optimizer, averager))
 
-        def ended(ranks: Communicator) -> Tensor:
-            """After the outer step that would end the task here."""
+        def final_weights(ranks: Communicator) -> Tensor:
+            """Return the weights that would result if training stopped now, after a last outer step."""
             if not rounds.under_way:
                 return common
             ranks.allreduce(g := common - w, op="mean")
-            return mover.would_make(g)
+            return outer_optimizer.would_make(g)
 
     if every is not None:
-        task.judged_by(ended)
+        task.evaluate_with(final_weights)
     for batches in task.epochs(comm, stepwise=True):
         yield from rounds.epoch(batches)
     rounds.end()
 
 
-def outer_step(w: Tensor, common: Tensor, outer: FlatOptimizer, mean: Averager) -> None:
-    """One step of `outer`, which moves `common` [P]; `w` [P] comes as W_i and leaves as the new W."""
+def outer_step(w: Tensor, common: Tensor, outer: FlatOptimizer, averager: Averager) -> None:
+    """Update the `common` weights [P] with the mean outer gradient, and copy them to the local weights `w` [P]."""
     torch.sub(common, w, out=w)
-    mean(w)  # g
+    averager(w)  # g
     outer.step(w)
     w.copy_(common)

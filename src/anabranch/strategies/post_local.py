@@ -1,15 +1,16 @@
-"""Post-local SGD: gradients averaged at every step at first, then replicas that learn alone and are averaged.
+"""Post-local SGD: synchronous gradient averaging at first, then local SGD.
 
 Lin, Stich, Patel & Jaggi 2020, "Don't use large mini-batches, use local SGD". With t' the step of the switch:
 
     H(t) = 1 for t ≤ t'                    mini-batch SGD on all workers: `allreduce.py`
     H(t) = H for t > t'                    local SGD: `averaging.py`
 
-Unless told, the switch is after half of the epochs, where the paper's schedule on CIFAR first lowers its rate.
+By default the switch comes after half of the epochs, where the paper's CIFAR schedule first lowers the learning rate.
 
-Deviations: t' is the end of an epoch. Up to there gradients are averaged, not weights, which is the same under plain
-SGD; so the replicas have one momentum at t', and each its own from there on. Rounds are counted from the first step of
-all, so that the one after t' may be shorter than H. A run that does not end on a multiple of H averages once more.
+Deviations: t' is the end of an epoch. Until then, gradients are averaged rather than weights, which is equivalent for
+plain SGD. The replicas therefore share one momentum at t', and each has its own afterwards. Rounds are counted from the
+start of training, so the first one after t' may be shorter than H. A run that does not end on a multiple of H averages
+once more.
 """
 
 from collections.abc import Iterator
@@ -29,17 +30,17 @@ from anabranch.types import Step
 from anabranch.utils.fields import check_ranges, option
 
 
-@declared("post-local", "allreduce at first, then averaging", self_contained=True)
+@declared("post-local", "allreduce at first, then local SGD", self_contained=True)
 @dataclass(frozen=True)
 class PostLocal:
-    """In lockstep until the switch, alone from round to round after it."""
+    """Post-local SGD: gradient averaging at every step for the first epochs, then local SGD (Lin et al. 2020)."""
 
-    rule: Rule = option(DEFAULT_RULE, "the update rule, of all at first, then of each replica", flag=None)
-    every: int = option(16, "batches between two averages", least=1, paper="H")
+    rule: Rule = option(DEFAULT_RULE, "optimizer of each worker, in both phases", flag=None)
+    every: int = option(16, "local steps between synchronizations", least=1, paper="H")
     local_after: int | None = option(
         None,
-        "epochs of allreduce, before those of averaging",
-        usual="half of them all (rounded up)",
+        "epochs of allreduce before the switch to local SGD",
+        usual="half of the epochs, rounded up",
         least=0,
         metavar="EPOCHS",
         paper="t'",
@@ -51,23 +52,23 @@ class PostLocal:
         check_compression(self.compress)
 
     def run(self, task: Task, comm: Communicator) -> Iterator[Step]:
-        """Train in lockstep, then as replicas."""
+        """Train with gradient averaging until the switch, and with local SGD afterwards."""
         w = task.objective.weights  # [P]
         comm.broadcast(w, root=0)
         common = w.clone()
         task.keep("weights", w)
         task.keep("common", common)
-        task.judged_by(mean_of(w))
+        task.evaluate_with(mean_of(w))
         optimizer = task.optimizer(self.rule, w)
         switch = (task.stopping.limit + 1) // 2 if self.local_after is None else self.local_after
-        of_gradients = Averager(task, comm, self.compress)
-        of_updates = Averager(task, comm, self.compress, name="unsent updates")
-        rounds = Rounds(task, optimizer, self.every, lambda: average_updates(w, common, of_updates))
+        gradient_averager = Averager(task, comm, self.compress)
+        update_averager = Averager(task, comm, self.compress, name="unsent updates")
+        rounds = Rounds(task, optimizer, self.every, lambda: average_updates(w, common, update_averager))
         for batches in task.epochs(comm, stepwise=True):
             if task.epoch < switch:
-                yield from in_lockstep(task, of_gradients, optimizer, batches)
+                yield from in_lockstep(task, gradient_averager, optimizer, batches)
                 common.copy_(w)
             else:
                 yield from rounds.epoch(batches)
-        if task.epoch > switch:  # replicas in lockstep agree already
+        if task.epoch > switch:  # before the switch, the replicas are already identical
             rounds.end()

@@ -1,20 +1,20 @@
-"""Project Adam: machines whose workers share their weights without locks, around a parameter server.
+"""Project Adam: a parameter server, with lock-free weight sharing among the workers of each machine.
 
 Chilimbi, Suzue, Apacible & Kalyanaraman 2014, "Project Adam: building an efficient and scalable deep learning training
-system", sections 3.1 to 3.4; the paper has no listing. A machine is a replica of `downpour.py`, which updates its own
-weights at once. For each sentence of the paper what does it here:
+system", sections 3.1 to 3.4. The paper has no pseudocode. Each machine is a replica of `downpour.py`, which updates its
+local weights immediately. The paper's features map to these options:
 
     images are randomly selected, and come from data servers        `--data-servers`
     threads update the machine's shared weights without locks       `workers_per_replica`
     convolutional layers send updates that are summed locally       `n_push`
-    fully connected ones activations and errors, and the server     `push="auto"`
-      computes the gradients from them
+    fully connected layers send activations and errors, and the     `push="auto"`
+      server computes the gradients from them
     updated weights come back asynchronously                        `overlap`
-    an epoch ends when 75 % of the replicas have finished theirs    `quorum`
+    an epoch ends when 75% of the replicas have finished theirs     `quorum`
 
-(The optimiser that is called Adam has nothing to do with it.)
+Project Adam is unrelated to the Adam optimizer.
 
-Deviations: a step is a minibatch's, and not an image's. Fully connected layers are sent as often as the others.
+Deviations: a step uses a minibatch rather than one image. Fully connected layers are sent as often as the others.
 """
 
 from collections.abc import Iterator
@@ -40,17 +40,17 @@ ONE_SERVER = Hosting("ranks", 1)
 
 @declared(
     "project-adam",
-    "machines that share their weights without locks, around a parameter server",
+    "asynchronous parameter server, with lock-free weight sharing within each machine",
     plain=True,
     steps="late",
 )
 @dataclass(frozen=True)
 class ProjectAdam:
-    """Update the machine's weights at once, and exchange with the server while computing."""
+    """Asynchronous parameter-server training with lock-free weight sharing per machine (Chilimbi et al. 2014)."""
 
-    rule: Rule = option(DEFAULT_RULE, "the update rule of the server", flag=None)
-    hosting: Hosting = option(ONE_SERVER, "where the parameters are", flag=None)
-    n_push: int = option(1, "minibatches whose updates are summed before they are sent", flag="push_every", least=1)
+    rule: Rule = option(DEFAULT_RULE, "optimizer of the server", flag=None)
+    hosting: Hosting = option(ONE_SERVER, "placement of the shared parameters", flag=None)
+    n_push: int = option(1, "minibatches whose updates are summed before each push", flag="push_every", least=1)
     push: Push = option("auto", PUSH)
     quorum: float | None = quorum_option(0.75)
     workers_per_replica: int = replica_option()
@@ -60,13 +60,13 @@ class ProjectAdam:
         check_ranges(self)
         if self.hosting.kind != "ranks":
             raise UsageError(
-                f"{flag('strategy')} project-adam needs a parameter server, which {flag('server')} {self.hosting} is "
-                f"not: use {flag('server')} ranks:1."
+                f"{flag('strategy')} project-adam needs a dedicated parameter server, but {flag('server')} "
+                f"{self.hosting} has none. Use {flag('server')} ranks:1."
             )
         self.hosting.check(Descend(self.rule), push=self.push)
 
     def run(self, task: Task, comm: Communicator) -> Iterator[Step]:
-        """Train machines at their own pace, each as a replica of Downpour."""
+        """Train asynchronously, with each machine as one Downpour replica."""
         machine = Downpour(
             self.rule,
             n_push=self.n_push,

@@ -1,4 +1,4 @@
-"""What averaging and its relatives share: replicas learn alone for a round of batches, then all meet."""
+"""The training loop of local SGD and its variants: replicas train independently for a round, then synchronize."""
 
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext
@@ -12,16 +12,16 @@ from anabranch.types import Batch, Step
 
 @dataclass(frozen=True)
 class Rounds:
-    """The rounds of one replica.
+    """One replica's loop of local steps and periodic synchronization.
 
     Attributes:
-        task: what it learns.
-        optimizer: of its weights.
-        every: batches of a round, the same on every rank; None: an epoch.
-        meet: brings all replicas together, and writes their weights.
-        dealer: who deals out the examples, if that is not the task's shard.
-        takes_part: whether this replica learns in the round of a number.
-        descend: makes its step, if the objective's own will not do.
+        task: The task to train.
+        optimizer: Optimizer for the local steps.
+        every: Number of batches per round, the same on every rank. None means one epoch.
+        synchronize: Collective function that ends a round and updates the weights of all replicas.
+        balancer: Load balancer that assigns the examples, if the task's shard does not.
+        is_selected: Function that returns whether this replica trains in the round with a given index.
+        descend: Function that makes one local step, in place of the objective's `descend`.
     """
 
     task: Task
@@ -34,30 +34,34 @@ class Rounds:
 
     @property
     def under_way(self) -> bool:
-        """Whether anything was learnt since the last meeting."""
+        """Whether any steps were taken since the last synchronization."""
         return self.every is not None and self.task.steps % self.every != 0
 
     def epoch(self, batches: Iterator[Batch]) -> Iterator[Step]:
-        """Learn alone from the batches of one epoch, and meet wherever a round ends."""
-        task, alone = self.task, False  # whether the weights are as this replica's last step left them
+        """Train on the batches of one epoch, and synchronize at the end of each round."""
+        task, is_unchanged = self.task, False  # whether the weights are unchanged since this replica's last step
         for batch in batches:
             step = None
             if self.takes_part and not self.takes_part(task.steps // self.every if self.every else task.epoch):
                 task.skip()
             else:
                 with self.dealer.computing(batch) if self.dealer else nullcontext():
-                    own = self.descend
-                    loss = own(batch) if own else task.objective.descend(batch, self.optimizer, again=alone)
-                step, alone = task.step(loss, batch), True
+                    custom_step = self.descend
+                    loss = (
+                        custom_step(batch)
+                        if custom_step
+                        else task.objective.descend(batch, self.optimizer, again=is_unchanged)
+                    )
+                step, is_unchanged = task.step(loss, batch), True
             if self.every is not None and task.steps % self.every == 0:
                 self.meet()
-                alone = False
+                is_unchanged = False
             if step:
                 yield step
         if self.every is None:
             self.meet()
 
     def end(self) -> None:
-        """Meet once more if a round is under way; not otherwise, for a momentum of the rounds would go on."""
+        """Synchronize after an unfinished last round. After a finished one, this would apply outer momentum again."""
         if self.under_way:
             self.meet()

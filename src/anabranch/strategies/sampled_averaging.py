@@ -4,17 +4,17 @@ Alowaisheq & Dhami 2015, "Distributed neural networks: a parallel approach", Alg
 
     initialise the weights                          the model's; a broadcast
     for (number of iterations / 5):                 an epoch of the task is one such round
-        randomly sample the minibatch               `sample` of the training part, without replacement
-        train for 5 epochs                          `iterations` full steps, each as long as a line search finds
+        randomly sample the minibatch               `sample` of the training set, without replacement
+        train for 5 epochs                          `iterations` full steps, each with a line search
         allreduce; average the models               one allreduce
 
-Their sequential program is this one with one worker. "The different number of mappers yield the same accuracy which is
-expected as the random sampling is fixed across experiments": if that means that every worker drew the same minibatches,
-all the models were equal, `draws = "same"`. With "own" every worker draws its own from all the data, and with "shard"
-from its own part of them.
+The paper's sequential program is this one with one worker. It says: "The different number of mappers yield the same
+accuracy which is expected as the random sampling is fixed across experiments". If every worker drew the same
+minibatches, all models were equal; this is `draws="same"`. With "own", each worker samples independently from all the
+data, and with "shard" from its own shard.
 
-Deviations: `directions` may be conjugate, which the paper does not say; docs/alowaisheq2015.md tells why. It samples
-"with replacement", which is read of minibatches, that may overlap, and not of the examples of one.
+Deviations: `directions` may be conjugate, which the paper does not specify; see docs/alowaisheq2015.md. The paper
+samples "with replacement". Here this means that minibatches may overlap, not that a minibatch repeats examples.
 """
 
 from collections.abc import Iterator
@@ -32,7 +32,7 @@ from anabranch.utils.fields import check_ranges, option
 
 @declared(
     "sampled-averaging",
-    "line searches on large random minibatches, then the models are averaged; an epoch is a round",
+    "line searches on large random minibatches, followed by model averaging; each epoch is one round",
     plain=True,
     steps="otherwise",
     counted=False,
@@ -40,33 +40,35 @@ from anabranch.utils.fields import check_ranges, option
 )
 @dataclass(frozen=True)
 class SampledAveraging:
-    """Average models that were trained by line search on random minibatches."""
+    """Model averaging after line searches on large random minibatches (Alowaisheq & Dhami 2015)."""
 
     iterations: int = option(
-        5, "line searches between two averages, all on one minibatch", flag="every", least=1, paper="epochs"
+        5, "line searches on one minibatch between synchronizations", flag="every", least=1, paper="epochs"
     )
     sample: float = option(
         0.9,
-        "size of a worker's random minibatch, as a fraction of what it is drawn from",
-        usual="0.9 of the data, or as --steps chooses",
+        "size of a worker's random minibatch, as a fraction of the data that it is drawn from",
+        usual="0.9, or chosen by --defaults",
         above=0,
         most=1,
         metavar="FRACTION",
     )
     draws: Draws = option(
         "own",
-        "where minibatches come from (own: each worker draws from all the data; same: all draw the same; "
-        "shard: each from its own part)",
+        "how minibatches are sampled (own: independently from all the data; same: identically on all workers; "
+        "shard: from each worker's shard)",
     )
     directions: Directions = option(
-        "gradient", "where line searches go (along the gradient, or conjugate)", usual="gradient, or as --steps chooses"
+        "gradient",
+        "line search direction: the gradient, or conjugate gradients",
+        usual="gradient, or chosen by --defaults",
     )
 
     def __post_init__(self) -> None:
         check_ranges(self)
 
     def run(self, task: Task, comm: Communicator) -> Iterator[Step]:
-        """Train models that are averaged after every few iterations."""
+        """Run line searches on one random minibatch per epoch, then average the weights of all ranks."""
         w = task.objective.weights  # [P]
         comm.broadcast(w, root=0)
         task.keep("weights", w)

@@ -1,26 +1,28 @@
-"""Sandblaster L-BFGS: one minimisation over the whole data, whose gradient all workers compute in small portions.
+"""Sandblaster L-BFGS: full-batch minimization, in which workers compute the gradient in small portions.
 
 Dean, Corrado, Monga et al. 2012, "Large scale distributed deep networks", Algorithm 1.2:
 
     while step < maxsteps do
       for all modelreplicas do asynchronously                                      `batch/worker.py`
         while not done
-          portion ← GETPORTION                        portions are handed out as workers become free:
-          `batch/coordinator.py` if first portion then FETCHPARAMETERS accruedgradients ← accruedgradients +
-          COMPUTEGRADIENT(portion)
+          portion ← GETPORTION                        handed out as workers become free: `batch/coordinator.py`
+          if first portion then FETCHPARAMETERS
+          accruedgradients ← accruedgradients + COMPUTEGRADIENT(portion)
       wait until all of the batch is computed; backup copies near its end          `batch/coordinator.py`
       COMPUTELBFGSDIRECTION(gradients, history)       `optim/batch`, on the shards of `batch/shards.py`
       LINESEARCH(parameters, direction)               each cost is another pass through the same queue
       UPDATEPARAMETERS
 
-A portion's gradient is pushed by itself, under its number, and the shards add them in a fixed order: so who computed
-what changes no bit, nothing counts twice, and what a worker had under way when it died is computed by another one.
+Each portion's gradient is pushed separately with its index, and the shards add them in a fixed order. The result is
+therefore bitwise identical whichever worker computes a portion, and no portion counts twice. If a worker fails, another
+one computes its pending portions.
 
-Not in the paper, and ours: the history's length, the strong Wolfe conditions, the size of a portion. The paper's warm
-start is `rule` at work on one worker. An epoch is as many examples as there are, so a line search may take several.
+The paper does not specify the history length, the line search (here the strong Wolfe conditions) or the portion size.
+Its warm start is one worker that trains with the optimizer `rule`. An epoch ends after as many examples as the dataset
+has, so one line search may take several epochs.
 
-Deviations: the first server coordinates; with two or more it holds no parameters. A portion is pushed when it is done,
-and not with the next ones.
+Deviations: the first server is the coordinator, and with two or more servers it holds no parameters. Each portion is
+pushed as soon as it is done, not together with later ones.
 """
 
 from collections.abc import Iterator
@@ -44,7 +46,7 @@ ONE_SERVER = Hosting("ranks", 1)
 
 @declared(
     "sandblaster",
-    "L-BFGS over the whole data, in portions for whoever is free",
+    "full-batch L-BFGS, with portions of the batch assigned to idle workers",
     plain=True,
     steps="otherwise",
     counted=False,
@@ -53,71 +55,71 @@ ONE_SERVER = Hosting("ranks", 1)
 )
 @dataclass(frozen=True)
 class Sandblaster:
-    """L-BFGS over large batches, by workers of any speed."""
+    """Distributed large-batch L-BFGS that assigns portions of the batch to idle workers (Dean et al. 2012)."""
 
-    rule: Rule = option(DEFAULT_RULE, "the update rule of the warm start", flag=None)
-    hosting: Hosting = option(ONE_SERVER, "where the parameters are", flag=None)
+    rule: Rule = option(DEFAULT_RULE, "optimizer of the warm start", flag=None)
+    hosting: Hosting = option(ONE_SERVER, "placement of the shared parameters", flag=None)
     warm_start: float = option(
         1.0,
-        "epochs, or a part of one, that one worker trains by itself before",
-        usual="1, or as --steps chooses",
+        "epochs (may be fractional) that one worker trains alone before L-BFGS starts",
+        usual="1, or chosen by --defaults",
         least=0,
         metavar="EPOCHS",
     )
     sample: float = option(
-        1.0, "size of a batch, as a fraction of all the data", above=0, most=1, metavar="FRACTION", paper="batch size"
+        1.0, "batch size, as a fraction of the training set", above=0, most=1, metavar="FRACTION", paper="batch size"
     )
     portion: int | None = option(
         None,
-        "examples that a worker computes at a time",
-        usual="a 128th of the batch, a minibatch at least",
+        "number of examples assigned to a worker at a time",
+        usual="1/128 of the batch, but at least one minibatch",
         least=1,
         paper="portion",
     )
-    history: int = option(10, "moves from which L-BFGS knows how the cost curves", least=1, paper="m")
-    minimiser: Literal["lbfgs", "conjugate-gradient"] = option("lbfgs", "where line searches go")
+    history: int = option(10, "number of past updates from which L-BFGS estimates the curvature", least=1, paper="m")
+    minimiser: Literal["lbfgs", "conjugate-gradient"] = option("lbfgs", "method that chooses the search direction")
     search: Literal["wolfe", "backtracking"] = option(
-        "wolfe", "how far they go (wolfe: until the slope has flattened; backtracking: half as far until it helps)"
+        "wolfe", "line search (wolfe: strong Wolfe conditions; backtracking: halve the step until the loss decreases)"
     )
-    backups: int = option(1, "copies that free workers make of a portion that is overdue", least=0)
+    backups: int = option(1, "number of idle workers that also compute an overdue portion", least=0)
 
     def __post_init__(self) -> None:
         check_ranges(self)
         if self.rule.clip_norm is not None:
             raise UsageError(
-                f"{flag('clip_norm')} {self.rule.clip_norm} bounds gradients, and a line search needs them as they "
-                "are: leave it out."
+                f"{flag('clip_norm')} {self.rule.clip_norm} cannot be combined with sandblaster, whose line search "
+                f"needs unclipped gradients. Remove {flag('clip_norm')}."
             )
         if self.hosting.kind != "ranks":
             raise UsageError(
-                f"{flag('strategy')} sandblaster needs a rank that coordinates, which {flag('server')} {self.hosting} "
-                f"has not: use {flag('server')} ranks:1."
+                f"{flag('strategy')} sandblaster needs a coordinator rank, but {flag('server')} {self.hosting} has "
+                f"none. Use {flag('server')} ranks:1."
             )
 
         if self.hosting.copies > 1:
             raise UsageError(
-                f"{flag('strategy')} sandblaster keeps its parameters once: leave out {flag('copies')} "
+                f"{flag('strategy')} sandblaster does not support replicated parameters. Remove {flag('copies')} "
                 f"{self.hosting.copies}, or use another strategy."
             )
 
     def run(self, task: Task, comm: Communicator) -> Iterator[Step]:
-        """Minimise the mean loss."""
-        task.at_own_pace()
+        """Minimize the mean loss, as the coordinator, a parameter server or a worker, depending on the rank."""
+        task.mark_asynchronous()
         servers = self.hosting.servers
         comm = survivors(comm, servers)
         if servers > 1:
-            colleagues = comm.split(0 if comm.rank < servers else None)
+            server_comm = comm.split(0 if comm.rank < servers else None)
         else:
-            colleagues = None if comm.rank else comm.alone()
+            server_comm = None if comm.rank else comm.alone()
         plan = Minimisation(
             servers, self.rule, self.warm_start, self.sample, self.portion, self._direction, self._search, self.backups
         )
-        if colleagues is None:
+        if server_comm is None:
             work(task, comm, plan)
         elif comm.rank:
-            hold_shard(task, comm, colleagues, plan)
+            hold_shard(task, comm, server_comm, plan)
         else:
-            yield from coordinate(task, comm, colleagues, plan)
+            yield from coordinate(task, comm, server_comm, plan)
 
     def _direction(self) -> Direction:
         return LimitedMemory(self.history) if self.minimiser == "lbfgs" else ConjugateGradients()

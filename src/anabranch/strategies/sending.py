@@ -1,4 +1,4 @@
-"""What strategies in step send to each other: tensors whose mean all want, in as many bytes as their options say."""
+"""Averaging of gradients and updates for synchronous strategies, with optional compression or sufficient factors."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -32,57 +32,58 @@ from anabranch.strategies.task import Task
 from anabranch.types import Batch
 from anabranch.utils.fields import option
 
-# The mean gradient of all ranks, of which weight matrices travel as vectors that every rank multiplies.
-#
-# Xie, Kim, Zhou, Ho, Kumar, Yu & Xing 2014, "Distributed machine learning via sufficient factor broadcasting": each of
-# n ranks gets the factors of all others, (n - 1) · k (M + N) numbers for k examples and a matrix [M, N], where an
-# allreduce moves 2 (n - 1) / n · M N through each.
-
 
 class FactorMean:
-    """Makes means over the ranks of `comm` of gradients of `objective`, all ranks to the same bits.
+    """A gradient average that sends weight matrices as sufficient factors. All ranks get bitwise identical results.
+
+    Xie, Kim, Zhou, Ho, Kumar, Yu & Xing 2014, "Distributed machine learning via sufficient factor broadcasting". For k
+    examples and a matrix [M, N], each of n ranks receives (n - 1) · k (M + N) numbers and multiplies the factors. An
+    allreduce would move 2 (n - 1) / n · M N numbers through each rank.
 
     Args:
-        comm: who takes part.
-        objective: of this rank.
-        push: "vectors": all matrices travel so; "auto": those for which it is fewer bytes. The first gradient decides.
+        comm: Communicator of the workers.
+        objective: This rank's objective.
+        push: "vectors" sends all matrices as factors, and "auto" only those for which this takes fewer bytes. The
+            choice is made at the first gradient.
     """
 
     def __init__(self, comm: Communicator, objective: Objective, push: Push) -> None:
         self._comm, self._objective, self._push = comm, objective, push
-        self._places: list[int] | None = None  # of the matrices that may travel as vectors
+        self._offsets: list[int] | None = None  # offsets of the matrices that may be sent as factors
 
     def __call__(self, gradient: Tensor, factors: Sequence[SufficientFactors]) -> None:
-        """Make of `gradient` [P], which has these `factors`, the mean. Collective."""
-        if self._places is None:
-            self._places = self._agree(factors)
-        every = self._told({one.start: Cut.out_of(one, one.start, one.stop) for one in factors}, self._places)
-        sent = {cut.start for cut in every[0]}
-        cuts, vectors = packed([one for one in factors if one.start in sent], 0, len(gradient))
-        self._mean_of_rest(gradient, cuts)
+        """Average `gradient` [P] over all ranks in place, using its sufficient `factors`. Collective."""
+        if self._offsets is None:
+            self._offsets = self._select_matrices(factors)
+        layouts = self._gather_layouts(
+            {factor.start: Cut.out_of(factor, factor.start, factor.stop) for factor in factors}, self._offsets
+        )
+        sent = {cut.start for cut in layouts[0]}
+        cuts, vectors = packed([factor for factor in factors if factor.start in sent], 0, len(gradient))
+        self._average_remainder(gradient, cuts)
         if cuts:
-            self._multiply(gradient, every, self._gathered(every, torch.cat(vectors)))
+            self._multiply(gradient, layouts, self._gather_messages(layouts, torch.cat(vectors)))
 
-    def _agree(self, factors: Sequence[SufficientFactors]) -> list[int]:
-        """The places of the matrices that all ranks want to send as vectors."""
-        wished = [one.start for one in chosen(factors, self._push, self._saves)]
-        most = torch.tensor([len(wished)])
-        self._comm.allreduce(most, op="max")
-        own = torch.tensor(wished + [-1] * (int(most) - len(wished)), dtype=torch.float64)
-        every = own.new_empty(self._comm.size * len(own))
-        if len(own):
-            self._comm.allgather(own, every)
-        places = set.intersection(*(set(map(int, each.tolist())) for each in every.chunk(self._comm.size))) - {-1}
-        if self._push == "vectors" and not places:
+    def _select_matrices(self, factors: Sequence[SufficientFactors]) -> list[int]:
+        """Return the offsets of the weight matrices that all ranks choose to send as factors. Collective."""
+        requested = [factor.start for factor in chosen(factors, self._push, self._saves_bytes)]
+        max_count = torch.tensor([len(requested)])
+        self._comm.allreduce(max_count, op="max")
+        local = torch.tensor(requested + [-1] * (int(max_count) - len(requested)), dtype=torch.float64)
+        gathered = local.new_empty(self._comm.size * len(local))
+        if len(local):
+            self._comm.allgather(local, gathered)
+        offsets = set.intersection(*(set(map(int, row.tolist())) for row in gathered.chunk(self._comm.size))) - {-1}
+        if self._push == "vectors" and not offsets:
             raise without_factors()
-        return sorted(places)
+        return sorted(offsets)
 
-    def _saves(self, own: Sequence[SufficientFactors]) -> bool:
-        (out, into), rows = own[0].shape, sum(len(one.below) for one in own)
-        sent = rows * (out + into) * own[0].below.element_size()
-        return self._comm.size * sent < 2 * out * into * self._objective.weights.element_size()
+    def _saves_bytes(self, factors: Sequence[SufficientFactors]) -> bool:
+        (n_out, n_in), rows = factors[0].shape, sum(len(factor.below) for factor in factors)
+        sent = rows * (n_out + n_in) * factors[0].below.element_size()
+        return self._comm.size * sent < 2 * n_out * n_in * self._objective.weights.element_size()
 
-    def _mean_of_rest(self, gradient: Tensor, cuts: Sequence[Cut]) -> None:
+    def _average_remainder(self, gradient: Tensor, cuts: Sequence[Cut]) -> None:
         spans = [gradient[start:stop] for start, stop in uncut(cuts, 0, len(gradient))]
         if not spans:
             return
@@ -91,79 +92,82 @@ class FactorMean:
         for span, mean in zip(spans, torch.split(rest, [len(span) for span in spans]), strict=True):
             span.copy_(mean)
 
-    def _told(self, own: Mapping[int, Cut], places: Sequence[int]) -> list[list[Cut]]:
-        """Every rank's cuts of those matrices of which this time all ranks have factors, as they lie in a message."""
-        if not places:
+    def _gather_layouts(self, local_cuts: Mapping[int, Cut], offsets: Sequence[int]) -> list[list[Cut]]:
+        """Gather each rank's message layout, for the matrices that have factors on all ranks in this step."""
+        if not offsets:
             return [[]]
         size, width = self._comm.size, len(Cut.room())
-        numbers = torch.zeros(size * len(places) * width, dtype=torch.float64)
-        told = [own[place].tensor() if place in own else Cut.room() for place in places]
-        self._comm.allgather(torch.cat(told), numbers)
-        every = [[Cut.read(row) for row in rows] for rows in numbers.view(size, -1, width)]
-        common = [all(cut.rows for cut in cuts) for cuts in zip(*every, strict=True)]
-        return [in_order(compress(cuts, common)) for cuts in every]
+        numbers = torch.zeros(size * len(offsets) * width, dtype=torch.float64)
+        encoded = [local_cuts[offset].tensor() if offset in local_cuts else Cut.room() for offset in offsets]
+        self._comm.allgather(torch.cat(encoded), numbers)
+        layouts = [[Cut.read(row) for row in rows] for rows in numbers.view(size, -1, width)]
+        common = [all(cut.rows for cut in cuts) for cuts in zip(*layouts, strict=True)]
+        return [in_order(compress(cuts, common)) for cuts in layouts]
 
-    def _gathered(self, every: list[list[Cut]], own: Tensor) -> Tensor:
-        """Every rank's message [bytes], which is as long as the longest."""
-        longest = max(sum(cut.nbytes for cut in each) for each in every)
-        longest = -(-longest // 8) * 8  # so that the next message begins where any type may
-        message = torch.cat([own, own.new_zeros(longest - len(own))])
-        messages = own.new_empty(self._comm.size * longest)
+    def _gather_messages(self, layouts: list[list[Cut]], local_message: Tensor) -> Tensor:
+        """Gather the messages of all ranks, padded to the same length, as a tensor [ranks, bytes]."""
+        longest = max(sum(cut.nbytes for cut in layout) for layout in layouts)
+        longest = -(-longest // 8) * 8  # keeps every message aligned for any dtype
+        message = torch.cat([local_message, local_message.new_zeros(longest - len(local_message))])
+        messages = local_message.new_empty(self._comm.size * longest)
         self._comm.allgather(message, messages)
         return messages.view(self._comm.size, longest)
 
-    def _multiply(self, gradient: Tensor, every: list[list[Cut]], messages: Tensor) -> None:
-        for cut in every[0]:
+    def _multiply(self, gradient: Tensor, layouts: list[list[Cut]], messages: Tensor) -> None:
+        for cut in layouts[0]:
             gradient[cut.start : cut.stop] = 0
-        for cuts, message in zip(every, messages, strict=True):
-            parts = [replace(cut, scale=cut.scale / len(every), cost=cut.cost / len(every)) for cut in cuts]
+        for cuts, message in zip(layouts, messages, strict=True):
+            parts = [replace(cut, scale=cut.scale / len(layouts), cost=cut.cost / len(layouts)) for cut in cuts]
             add_products(message, parts, 0, self._objective.weights, gradient)
             self._objective.applied(effort(cuts))
 
 
 PUSH = (
-    "whether fully connected layers are sent as the vectors whose products are their gradients, and multiplied where "
-    "they arrive; auto: where that is fewer bytes"
+    "how to send fully connected layers (gradients: as matrices; sufficient-factors: as activations and output "
+    "gradients, which the receiver multiplies; auto: whichever takes fewer bytes)"
 )
-"""What the field `push` of a strategy is that sends gradients."""
+"""Help text of the `push` field of the strategies that send gradients."""
 
 
 def compression(default: str = NONE) -> Any:
-    """The field `compress` of a strategy that sends gradients or updates."""
+    """Declare the `compress` field of a strategy that sends gradients or updates."""
     return option(
         default,
-        "send fewer bytes; what a message leaves out goes with the next one. Each with its part of the bytes, and the "
-        "weight updates that it costs: bf16 (1/2, 1), int8 (1/4, 1), fp4 (1/8, 13), 1bit (1/28, 9), topk:F (F, 5), "
-        "powersgd:R (R rows and columns of each matrix, 7)",
+        "compress messages, and add the compression error to the next message. The codecs, each with its relative "
+        "message size and its compute cost in weight updates: bf16 (1/2, 1), int8 (1/4, 1), fp4 (1/8, 13), "
+        "1bit (1/28, 9), topk:F (F, 5), powersgd:R (R rows and columns of each matrix, 7)",
         metavar="NAME",
     )
 
 
 def balancing() -> Any:
-    """The field `balance` of a strategy whose workers wait for each other at every step, or often."""
-    return option(False, "deal out the examples of a step by the workers' speed, so that a slow one holds nobody up")
+    """Declare the `balance` field of a synchronous strategy."""
+    return option(False, "divide each step's examples by worker speed, so that a slow worker does not delay the others")
 
 
-def check_undivided(comm: Communicator, what: str) -> None:
-    """Refuse a network that several ranks share, for `what` needs all of it."""
+def check_undivided(comm: Communicator, feature: str) -> None:
+    """Raise `UsageError` if the model is sharded across ranks. `feature` names what needs the full model."""
     if getattr(comm, "over_parts", None):
-        raise UsageError(f"{what} needs each worker's whole network on one rank: leave {flag('split')} out.")
+        raise UsageError(
+            f"{flag('split')} cannot be combined with {feature}, which needs the full model on each rank. Remove "
+            f"{flag('split')}."
+        )
 
 
 class Averager:
-    """The mean over the ranks of `comm` of what each has, [P] like the task's weights.
+    """A collective mean of gradients or updates [P], with optional compression, overlap and load balancing.
 
     Args:
-        task: of this rank. What messages leave out is in its checkpoints.
-        comm: who takes part.
-        compress: as the option of that name.
-        overlap: whether gradients are sent while back-propagation goes on.
-        name: of what is sent, where a task sends several things.
-        dealer: who deals out the examples, if that is not the task's shard.
-        push: whether gradients travel as vectors, as the option of that name.
+        task: This rank's task. The compression residual is saved in its checkpoints.
+        comm: Communicator of the workers.
+        compress: Name of the codec, as for `--compress`.
+        overlap: Whether to send gradients during the backward pass.
+        name: Checkpoint name of the residual. It must differ between the averagers of one task.
+        balancer: Load balancer that assigns the examples, if the task's shard does not.
+        push: Whether to send gradients as sufficient factors, as for `--push`.
 
     Attributes:
-        size: how many ranks there are; one has nothing to send.
+        size: Number of ranks. With one rank, nothing is sent.
     """
 
     def __init__(
@@ -177,10 +181,10 @@ class Averager:
         dealer: Dealer | None = None,
         push: Push = GRADIENTS,
     ) -> None:
-        self._dealer = dealer
+        self._balancer = dealer
         self.size, self.comm, self._task, self._overlap = comm.size, comm, task, overlap
         self._gradual: GradualMean | LowRankMean | None = None
-        self._worth = torch.zeros(1, dtype=torch.float64)  # of what is sent; 0: nobody has said
+        self._step_size = torch.zeros(1, dtype=torch.float64)  # step size per unit of gradient; 0 until it is set
         objective, w = task.objective, task.objective.weights
         if comm.size > 1 and (rank := low_rank(compress)):
             check_undivided(comm, compress)
@@ -190,26 +194,26 @@ class Averager:
             self._gradual = GradualMean(comm, w, codec(compress), objective.applied)
         if self._gradual and len(self._gradual.error):
             task.keep(name, self._gradual.error)
-            task.keep(f"worth of {name}", self._worth)
+            task.keep(f"worth of {name}", self._step_size)
         self._factors = FactorMean(comm, task.objective, push) if comm.size > 1 and push != GRADIENTS else None
 
-    def price(self, worth: float) -> None:
-        """A gradient is `worth` so long a step from now on; what was left out of earlier ones keeps its own."""
-        if self._gradual and worth and worth != float(self._worth):
-            self._gradual.error.mul_((float(self._worth) or worth) / worth)
-            self._worth.fill_(worth)
+    def price(self, step_size: float) -> None:
+        """Set the step size per unit of gradient, and rescale the compression residual to preserve its effect."""
+        if self._gradual and step_size and step_size != float(self._step_size):
+            self._gradual.error.mul_((float(self._step_size) or step_size) / step_size)
+            self._step_size.fill_(step_size)
 
     def __call__(self, x: Tensor) -> None:
-        """Make of `x` [P] the mean; by examples, where these are dealt out. Collective."""
-        if self._dealer:
-            x.mul_(self._dealer.weight())
+        """Average `x` [P] over all ranks in place, weighted by their examples under load balancing. Collective."""
+        if self._balancer:
+            x.mul_(self._balancer.weight())
         if self._gradual:
             self._gradual(x)
         else:
             self.comm.allreduce(x, op="mean")
 
     def add_up(self, x: Tensor) -> None:
-        """Make of `x` [P] the sum. Collective."""
+        """Sum `x` [P] over all ranks in place. Collective."""
         if self._gradual:
             self._gradual(x)
             x.mul_(self.size)
@@ -217,9 +221,9 @@ class Averager:
             self.comm.allreduce(x, op="sum")
 
     def gradient(self, batch: Batch) -> tuple[float, Tensor]:
-        """The loss of this rank's minibatch, and the mean gradient [P] of all. Collective."""
-        if self._dealer:
-            with self._dealer.computing(batch):
+        """Return the loss of this rank's minibatch, and the gradient [P] averaged over all ranks. Collective."""
+        if self._balancer:
+            with self._balancer.computing(batch):
                 loss, g = self._task.objective.gradient(batch)
             self(g)
         elif self._factors:

@@ -1,4 +1,4 @@
-"""A rank's part of the training data, and how an epoch cuts it into batches."""
+"""One rank's shard of the training data, and its division into batches."""
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
@@ -14,72 +14,72 @@ from anabranch.errors import UsageError, flag
 from anabranch.types import Batch
 
 Draws = Literal["same", "own", "shard"]
-"""Of random minibatches: every rank the same, each its own from all the data, each its own from its shard."""
+"""The ways to sample random minibatches: identically on all ranks, independently from all data, or from each shard."""
 
-SERVES = -1  # the rank, among the workers, of one that is no worker
+SERVES = -1  # the worker rank of a parameter server, which has no examples
 
 
 @runtime_checkable
 class Renewed(Protocol):
-    """Rows whose values are others in every epoch, as random augmentation has them."""
+    """A data source whose examples change in every epoch, as with random augmentation."""
 
     @property
     def in_turn(self) -> bool:
-        """Whether they come one after another, as of a stream, and must be read so."""
+        """Whether the source is a stream, which must be read sequentially."""
         ...
 
     def in_epoch(self, epoch: int) -> Rows:
-        """The same rows as they are in `epoch`."""
+        """Return the examples as they appear in `epoch`."""
         ...
 
 
 @runtime_checkable
 class Foreseeing(Protocol):
-    """Rows that take long to make, and are made while those before them are trained on."""
+    """A slow data source that prefetches the next batches during training."""
 
     def take_each(self, indices: Sequence[Tensor], dtype: torch.dtype) -> Iterator[Batch]:
-        """What `take` gives for each of `indices`, in their order."""
+        """Yield one batch for each index tensor in `indices`, in order."""
         ...
 
 
 def taken_each(rows: Rows, indices: Sequence[Tensor], dtype: torch.dtype) -> Iterator[Batch]:
-    """What `take` of `rows` gives for each of `indices`, which are all known before the first is read."""
+    """Return an iterator with one batch of `rows` for each index tensor, prefetching if the source supports it."""
     if isinstance(rows, Foreseeing):
         return rows.take_each(indices, dtype)
     return (rows.take(index, dtype) for index in indices)
 
 
 def rows_in(epoch: int, rows: Rows) -> Rows:
-    """`rows` as they are in `epoch`."""
+    """Return the examples `rows` as they appear in `epoch`, with that epoch's augmentation if they have any."""
     return rows.in_epoch(epoch) if isinstance(rows, Renewed) else rows
 
 
-def _in_turn(rows: Rows) -> bool:
+def _is_stream(rows: Rows) -> bool:
     return isinstance(rows, Renewed) and rows.in_turn
 
 
-def _dealt(rows: Rows, total: int, rank: int, size: int, seed: int) -> Tensor:
-    """The numbers of those that fall to `rank`: at random, or every one in `size` of a stream."""
-    return torch.arange(rank, total, size) if _in_turn(rows) else sharding.shard(total, rank, size, seed)
+def _assign_examples(rows: Rows, total: int, rank: int, size: int, seed: int) -> Tensor:
+    """Return the indices of the examples assigned to `rank`: a random subset, or every `size`-th one of a stream."""
+    return torch.arange(rank, total, size) if _is_stream(rows) else sharding.shard(total, rank, size, seed)
 
 
 @dataclass(frozen=True)
 class Shard:
-    """The rows `members` of `source`, which are this rank's; every rank makes as many steps an epoch.
+    """One rank's share of the training examples. Every worker's shard yields the same number of batches per epoch.
 
     Attributes:
-        source: the rows.
-        members: [n] int64, this rank's rows of `source`.
-        total: examples on all ranks together.
-        rank: of this rank among the workers, or SERVES.
-        size: number of workers.
-        batch_size: the most examples of a batch, per rank.
-        seed: of the order in which an epoch visits them.
-        dtype: of the batches.
-        whole: the rows of all ranks, where `source` holds this rank's alone.
-        adopted: how many of `members` were another's.
-        ordered: whether every epoch visits them in the order of `members`, and not in one of its own.
-        largest: examples of the rank that has most, where each has brought its own; 0 where they were dealt out.
+        source: Data source that holds the examples.
+        members: Indices [n] (int64) of this rank's examples in `source`.
+        total: Number of examples over all ranks.
+        rank: This rank's index among the workers, or -1 for a parameter server.
+        size: Number of workers.
+        batch_size: Maximum number of examples in a batch, per rank.
+        seed: Seed for shuffling the examples in each epoch.
+        dtype: Data type of the batches.
+        whole: The examples of all ranks, if `source` holds only those of this rank.
+        adopted: Number of `members` that were taken over from failed ranks.
+        ordered: Whether every epoch follows the order of `members`, without shuffling.
+        largest: Size of the largest shard if each rank supplied its own data, or 0 if one dataset was partitioned.
     """
 
     source: Rows
@@ -96,7 +96,7 @@ class Shard:
     largest: int = 0
 
     @classmethod
-    def at(
+    def with_servers(
         cls,
         source: Rows,
         comm: Communicator,
@@ -105,56 +105,59 @@ class Shard:
         seed: int,
         dtype: torch.dtype = torch.float32,
     ) -> "Shard":
-        """The shard of `source` that falls to this rank under `seed`, the same division on every rank.
+        """Partition `source` among the workers, and return this rank's shard. The first `servers` ranks get no data.
 
-        The first `servers` ranks serve, and get no examples.
+        `seed` determines the partition, which is the same on every rank.
 
         Raises:
-            UsageError: more workers than examples, or (when it is cut into batches) a batch larger than a shard.
+            UsageError: There are more workers than examples, or (once batches are read) a batch exceeds a shard.
         """
         workers, number = comm.size - servers, comm.rank - servers
         members = torch.empty(0, dtype=torch.int64)
         if number >= 0:
-            members = _dealt(source, len(source), number, workers, seed)
-        rank, ordered = max(number, SERVES), _in_turn(source)
+            members = _assign_examples(source, len(source), number, workers, seed)
+        rank, ordered = max(number, SERVES), _is_stream(source)
         return cls(source, members, len(source), rank, workers, batch_size, seed, dtype, ordered=ordered)
 
     @classmethod
-    def of(
+    def for_rank(
         cls, source: Rows, comm: Communicator, batch_size: int, seed: int, dtype: torch.dtype = torch.float32
     ) -> "Shard":
-        """As `at`, where every rank works."""
-        return cls.at(source, comm, 0, batch_size, seed, dtype)
+        """Partition `source` among all ranks of `comm`, and return this rank's shard."""
+        return cls.with_servers(source, comm, 0, batch_size, seed, dtype)
 
     @classmethod
-    def own(
+    def from_local_data(
         cls, source: Rows, comm: Communicator, sizes: Sequence[int], batch_size: int, seed: int, dtype: torch.dtype
     ) -> "Shard":
-        """All of `source`, where the ranks have brought parts of these `sizes`; a smaller one has smaller batches.
+        """Return a shard with all of `source`, for data that is already partitioned among the ranks.
+
+        `sizes` holds the number of examples on each rank. Ranks with fewer examples get smaller batches.
 
         Raises:
-            UsageError: a part has fewer examples than an epoch has steps.
+            UsageError: A rank has fewer examples than an epoch has steps.
         """
         least, most = min(sizes), max(sizes)
         if most > least * batch_size:
             raise UsageError(
-                f"rank {sizes.index(least)} has {least:,} examples, too few to keep step with the {most:,} of rank "
-                f"{sizes.index(most)}: make the parts more equal, or use {flag('batch_size')} {-(-most // least)}."
+                f"Rank {sizes.index(least)} has {least:,} examples, too few to take as many steps as rank "
+                f"{sizes.index(most)} with {most:,}. Partition the data more evenly, or use {flag('batch_size')} "
+                f"{-(-most // least)}."
             )
         shard = cls(source, torch.arange(len(source)), sum(sizes), comm.rank, comm.size, batch_size, seed, dtype)
-        return replace(shard, ordered=_in_turn(source), largest=most)
+        return replace(shard, ordered=_is_stream(source), largest=most)
 
-    def adopting(self, dead: frozenset[int]) -> "Shard":
-        """This rank's own shard, with its part of those of the ranks that are dead: all the living share them."""
+    def redistribute(self, dead: frozenset[int]) -> "Shard":
+        """Return this rank's shard extended by an equal share of the examples of the failed workers `dead`."""
         alive = [rank for rank in range(self.size) if rank not in dead]
-        place = alive.index(self.rank)
-        own, *others = (
-            _dealt(self.source, self.total, rank, self.size, self.seed) for rank in (self.rank, *sorted(dead))
+        position = alive.index(self.rank)
+        original, *others = (
+            _assign_examples(self.source, self.total, rank, self.size, self.seed) for rank in (self.rank, *sorted(dead))
         )
-        members = torch.cat([own, *(rows[place :: len(alive)] for rows in others)])
+        members = torch.cat([original, *(rows[position :: len(alive)] for rows in others)])
         members = members.sort().values if self.ordered else members
         return replace(
-            self, source=self.whole or self.source, members=members, whole=None, adopted=len(members) - len(own)
+            self, source=self.whole or self.source, members=members, whole=None, adopted=len(members) - len(original)
         )
 
     def __len__(self) -> int:
@@ -162,16 +165,16 @@ class Shard:
 
     @property
     def steps(self) -> int:
-        """Batches an epoch: on every rank; or, of a rank that serves, of all the others together."""
+        """Number of batches per epoch on each worker. On a parameter server, the total over all workers."""
         if self.largest:
             return -(-self.largest // self.batch_size)
         each = sharding.steps_per_epoch(self.total, self.size, self.batch_size)
         return each * self.size if self.rank == SERVES else each
 
     def batches(self, epoch: int, start: int = 0) -> Iterator[Batch]:
-        """Each example of the shard once, in an order of the epoch's own, or in that of an `ordered` shard.
+        """Yield the batches of `epoch`, from batch number `start` onwards.
 
-        The batches before `start` are left out.
+        An epoch contains each example once. The examples are shuffled, unless the shard is `ordered`.
         """
         if self.ordered:
             steps = -(-len(self) // self.batch_size) if self.adopted else self.steps
@@ -188,24 +191,26 @@ class Shard:
         yield from taken_each(source, torch.split(rows, [len(batch) for batch in positions]), self.dtype)
 
     def group(self, epoch: int, number: int, groups: int) -> list[Tensor]:
-        """The positions of an epoch's batches from one of `groups`, whose examples are the same in every epoch."""
+        """Return the shard positions of each batch in `epoch`, for group `number` of `groups` fixed example groups."""
         order = torch.cat(sharding.epoch_batches(self.total, epoch, self.rank, self.size, self.seed, self.batch_size))
         longest = len(range(number, sharding.shard_length(self.total, 0, self.size), groups))
         return list(torch.tensor_split(order[order % groups == number], -(-longest // self.batch_size)))
 
-    def taken(self, positions: Tensor) -> Batch:
-        """The examples at these positions of the shard."""
+    def batch_at(self, positions: Tensor) -> Batch:
+        """Return the batch of the examples at `positions` in the shard."""
         return self.source.take(self.members[positions], self.dtype)
 
     def draw(self, number: int, fraction: float, draws: Draws) -> Batch:
-        """The random minibatch of this `number`: a `fraction` of what `draws` says, without replacement.
+        """Sample a `fraction` of the examples without replacement, with the draw's index `number` as a seed.
+
+        `draws` selects whether to sample from this shard or from all the data, and whether ranks sample identically.
 
         Raises:
-            UsageError: the source is a stream.
+            UsageError: The source is a stream.
         """
-        if _in_turn(self.source):
+        if _is_stream(self.source):
             raise UsageError(
-                "this strategy draws its minibatches from all the data, which a stream does not show: use "
+                "This strategy samples minibatches at random, which a streaming dataset does not support. Use "
                 f"{flag('strategy')} averaging."
             )
         if draws == "shard":
@@ -216,6 +221,12 @@ class Shard:
         return everything.take(sharding.drawn(self.total, fraction, number, stream, self.seed), self.dtype)
 
     def in_order(self, size: int, dtype: torch.dtype | None = None) -> Iterator[Batch]:
-        """The whole shard, at most `size` examples at a time, in the order of `members`; in its dtype or another."""
+        """Yield all examples of the shard unshuffled, in batches of at most `size`, optionally in another `dtype`."""
         for start in range(0, len(self), size):
             yield self.source.take(self.members[start : start + size], dtype or self.dtype)
+
+    adopting = redistribute  # deprecated
+    at = with_servers  # deprecated
+    of = for_rank  # deprecated
+    own = from_local_data  # deprecated
+    taken = batch_at  # deprecated

@@ -1,4 +1,4 @@
-"""The update that signSGD and DeMo share."""
+"""The sign-based weight update that signSGD and DeMo share."""
 
 from typing import Any
 

@@ -1,4 +1,4 @@
-"""signSGD with a majority vote: one bit a weight from each worker.
+"""signSGD with majority vote: each worker sends one bit per weight.
 
 Bernstein, Zhao, Azizzadenesheli & Anandkumar 2019, "signSGD with majority vote is communication efficient and fault
 tolerant", Algorithm 1 (Signum; β = 0 is signSGD):
@@ -29,7 +29,7 @@ from anabranch.utils.fields import check_ranges, option
 
 @declared(
     "signsgd",
-    "workers vote on the sign of each weight's step",
+    "workers send one bit per weight, and the majority sign is the update",
     plain=True,
     steps="together",
     signed=True,
@@ -37,17 +37,17 @@ from anabranch.utils.fields import check_ranges, option
 )
 @dataclass(frozen=True)
 class SignSGD:
-    """Steps of one length, in the direction of the majority."""
+    """signSGD with majority vote: each weight moves a fixed step in the majority direction (Bernstein et al. 2019)."""
 
-    rule: Rule = option(SIGNED_RULE, "the update rule, which takes the signs for a gradient", flag=None)
-    local_momentum: float = option(0.9, "momentum of a worker's own gradients", least=0, below=1, paper="β")
+    rule: Rule = option(SIGNED_RULE, "optimizer, which receives the signs as its gradient", flag=None)
+    local_momentum: float = option(0.9, "momentum of each worker's local gradients", least=0, below=1, paper="β")
     weight_decay: float = weight_decay_option()
 
     def __post_init__(self) -> None:
         check_ranges(self)
 
     def run(self, task: Task, comm: Communicator) -> Iterator[Step]:
-        """Train in lockstep."""
+        """Train synchronously, with the majority sign of the workers' momenta as the update."""
         w = task.objective.weights  # [P]
         comm.broadcast(w, root=0)
         task.keep("weights", w)
@@ -77,12 +77,12 @@ def zero_votes_positive(step: int, rank: int, size: int) -> bool:
 
 
 def majority(votes: Tensor, comm: Communicator) -> Tensor:
-    """1, 0 or -1 for each of the `votes` [P], which travel as bits. Collective."""
+    """Return the majority of the boolean `votes` [P] over all ranks, as 1, -1 or 0 for a tie. Collective."""
     ballots = torch.empty(comm.size, -(-len(votes) // 8), dtype=torch.uint8, device="meta" if votes.is_meta else "cpu")
     comm.allgather(ballots[0] if votes.is_meta else torch.from_numpy(np.packbits(votes.cpu().numpy())), ballots)
     if votes.is_meta:
         return votes
-    ayes = np.zeros(len(votes), np.int32)
+    positive_counts = np.zeros(len(votes), np.int32)
     for ballot in ballots.numpy():
-        ayes += np.unpackbits(ballot, count=len(votes))
-    return torch.from_numpy(2 * ayes - comm.size).sign_()
+        positive_counts += np.unpackbits(ballot, count=len(votes))
+    return torch.from_numpy(2 * positive_counts - comm.size).sign_()

@@ -1,15 +1,16 @@
-"""SlowMo: local SGD, and a slow momentum of the averaged updates that follows the learning rate.
+"""SlowMo: local SGD with a slow momentum on the averaged updates, scaled by the learning rate.
 
 Wang, Tantia, Ballas & Rabbat 2020, "SlowMo: Improving communication-efficient distributed SGD with slow momentum",
-Algorithm 1. After τ steps of each worker from x, at the rate γ:
+Algorithm 1. After each worker has taken τ steps from x at the learning rate γ:
 
     x̄ = the exact average
     u ← β u + (x - x̄) / γ
     x ← x - α γ u
 
-At a constant rate it is `bmuf` with classical momentum.
+With a constant learning rate it equals `bmuf` with classical momentum.
 
-Deviations: the base algorithm is local SGD, without gossip, and keeps its own momentum. γ is the rate at a round's end.
+Deviations: the base algorithm is local SGD, without gossip, and keeps its own momentum. γ is the learning rate at the
+end of a round.
 """
 
 from collections.abc import Iterator
@@ -32,17 +33,17 @@ from anabranch.utils.fields import check_ranges, option
 
 @declared(
     "slowmo",
-    "averaging, with a slow momentum that follows the schedule",
+    "local SGD with a slow outer momentum that follows the learning rate schedule",
     steps="in rounds",
     gain=2,
     self_contained=True,
 )
 @dataclass(frozen=True)
 class SlowMo:
-    """Local SGD with slow momentum."""
+    """Local SGD with a slow momentum on the averaged updates (Wang et al. 2020)."""
 
-    rule: Rule = option(DEFAULT_RULE, "the update rule of each replica", flag=None)
-    every: int = option(48, "batches between two averages", least=1, paper="τ")
+    rule: Rule = option(DEFAULT_RULE, "optimizer of each worker", flag=None)
+    every: int = option(48, "local steps between synchronizations", least=1, paper="τ")
     outer_learning_rate: float = rate_option(1.0, "α")
     outer_momentum: float = momentum_option(0.5, "β")
     compress: str = compression()
@@ -52,31 +53,33 @@ class SlowMo:
         check_compression(self.compress)
 
     def run(self, task: Task, comm: Communicator) -> Iterator[Step]:
-        """Train replicas from round to round."""
+        """Train on this rank's shard, and apply the averaged update with slow momentum after each round."""
         w = task.objective.weights  # [P]
         comm.broadcast(w, root=0)
         x, u = w.clone(), torch.zeros_like(w)
         for name, tensor in {"weights": w, "common": x, "slow": u}.items():
             task.keep(name, tensor)
-        optimizer, mean = task.optimizer(self.rule, w), Averager(task, comm, self.compress)
+        optimizer, averager = task.optimizer(self.rule, w), Averager(task, comm, self.compress)
 
-        def meet() -> None:
-            mean(torch.sub(x, w, out=w))
-            w.copy_(self._moved(x, u, w, optimizer.learning_rate))
+        def synchronize() -> None:
+            averager(torch.sub(x, w, out=w))
+            w.copy_(self._apply_outer_step(x, u, w, optimizer.learning_rate))
 
-        def ended(ranks: Communicator) -> Tensor:
+        def final_weights(ranks: Communicator) -> Tensor:
             ranks.allreduce(update := x - w, "mean")
-            return self._moved(x.clone(), u.clone(), update, optimizer.learning_rate) if rounds.under_way else x
+            return (
+                self._apply_outer_step(x.clone(), u.clone(), update, optimizer.learning_rate) if rounds.under_way else x
+            )
 
-        task.judged_by(ended)
-        rounds = Rounds(task, optimizer, self.every, meet)
+        task.evaluate_with(final_weights)
+        rounds = Rounds(task, optimizer, self.every, synchronize)
         for batches in task.epochs(comm, stepwise=True):
             yield from rounds.epoch(batches)
-        task.advance(task.epoch)  # where a run was resumed after its last epoch
+        task.advance(task.epoch)  # needed if the run was resumed after its last epoch
         rounds.end()
 
-    def _moved(self, x: Tensor, u: Tensor, update: Tensor, rate: float) -> Tensor:
-        if not rate:  # at the end of a program's own schedule: the limit
+    def _apply_outer_step(self, x: Tensor, u: Tensor, update: Tensor, rate: float) -> Tensor:
+        if not rate:  # A user's schedule may end at 0, so use the limit of the update as the rate tends to 0.
             return x.sub_(update, alpha=self.outer_learning_rate)
         u.mul_(self.outer_momentum).add_(update, alpha=1 / rate)
         return x.sub_(u, alpha=self.outer_learning_rate * rate)

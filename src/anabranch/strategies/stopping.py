@@ -1,4 +1,4 @@
-"""When a task ends: pure functions of the errors that all ranks have agreed on, one an epoch."""
+"""Stopping criteria: pure functions of the per-epoch errors, which are the same on all ranks."""
 
 import itertools
 import math
@@ -14,20 +14,20 @@ class Stopping(Protocol):
 
     @property
     def limit(self) -> int:
-        """The number of epochs that is never exceeded."""
+        """Maximum number of epochs."""
         ...
 
     def done(self, errors: Sequence[float]) -> bool:
-        """Whether training ends after the epochs with these `errors`.
+        """Return whether to stop training, given the error of each finished epoch.
 
-        Epochs that workers at their own pace have ended together are one here.
+        Epochs that asynchronous workers finish at the same time appear as one entry.
         """
         ...
 
 
 @dataclass(frozen=True)
 class FixedEpochs:
-    """The first criterion of De Filippo De Grazia et al. 2012, section 3: a fixed number of epochs."""
+    """A criterion that stops after `limit` epochs (the first of De Filippo De Grazia et al. 2012, section 3)."""
 
     limit: int
 
@@ -35,20 +35,21 @@ class FixedEpochs:
         _check_limit(self.limit)
 
     def done(self, errors: Sequence[float]) -> bool:
-        """After `limit` epochs."""
+        """Return whether `limit` epochs have finished."""
         return len(errors) >= self.limit
 
 
 @dataclass(frozen=True)
 class Convergence:
-    """The second criterion there: the error has not fallen by a threshold τ for three consecutive epochs.
+    """A criterion that stops when the error has not decreased by `tolerance` for `patience` consecutive epochs.
 
-    Deviation: τ is a fraction of the error before, so that one constant serves layers of every width.
+    This is the second criterion of De Filippo De Grazia et al. 2012, section 3. Deviation: the threshold is relative to
+    the previous error, so that one value suits layers of every width.
 
     Attributes:
-        tolerance: τ: the least fall of the error, as a fraction of the previous epoch's, that counts as one.
-        limit: the most epochs.
-        patience: the number of consecutive epochs without such a fall.
+        tolerance: Smallest decrease that counts as progress, as a fraction of the previous error (τ in the paper).
+        limit: Maximum number of epochs.
+        patience: Number of consecutive epochs without progress after which training stops.
     """
 
     tolerance: float
@@ -58,10 +59,10 @@ class Convergence:
     def __post_init__(self) -> None:
         _check_limit(self.limit)
         if not (math.isfinite(self.tolerance) and self.tolerance >= 0):
-            raise UsageError(f"the tolerance must be zero or a positive fraction, not {self.tolerance}.")
+            raise UsageError(f"The tolerance must be a finite, non-negative fraction, but got {self.tolerance}.")
 
     def done(self, errors: Sequence[float]) -> bool:
-        """After `patience` epochs without a fall by `tolerance`, or `limit` epochs."""
+        """Return whether the last `patience` epochs all improved by less than `tolerance`, or `limit` is reached."""
         recent = errors[-self.patience - 1 :]
         stalled = [after > before - self.tolerance * before for before, after in itertools.pairwise(recent)]
         return len(errors) >= self.limit or (len(stalled) == self.patience and all(stalled))
@@ -69,12 +70,12 @@ class Convergence:
 
 @dataclass(frozen=True)
 class Patience:
-    """Early stopping: the error, of examples that were held out, has not reached a new low for some epochs.
+    """Early stopping: training ends when the validation error has not reached a new minimum for `patience` epochs.
 
     Attributes:
-        patience: the number of consecutive epochs without a new low.
-        limit: the most epochs.
-        least: by how much an error must be below the lowest before it to count.
+        patience: Number of consecutive epochs without a new minimum after which training stops.
+        limit: Maximum number of epochs.
+        least: Amount by which an error must be below the previous minimum to count as an improvement.
     """
 
     patience: int
@@ -84,10 +85,10 @@ class Patience:
     def __post_init__(self) -> None:
         _check_limit(self.limit)
         if self.patience < 1:
-            raise UsageError(f"patience must be 1 epoch or more, not {self.patience}.")
+            raise UsageError(f"The patience must be at least 1 epoch, but got {self.patience}.")
 
     def done(self, errors: Sequence[float]) -> bool:
-        """After `patience` epochs without a new low, or `limit` epochs."""
+        """Return whether `patience` epochs have passed without a new minimum, or `limit` is reached."""
         lowest, since = math.inf, 0
         for error in errors:
             lowest, since = (error, 0) if error < lowest - self.least else (lowest, since + 1)
@@ -96,7 +97,7 @@ class Patience:
 
 def _check_limit(limit: int) -> None:
     if limit < 1:
-        raise UsageError(f"training needs at least one epoch, not {limit}.")
+        raise UsageError(f"The number of epochs must be at least 1, but got {limit}.")
 
 
 @dataclass
@@ -121,10 +122,10 @@ class EpochLog:
         return len(self.errors) >= criterion.limit or criterion.done(errors)
 
     def state(self) -> dict[str, Any]:
-        """Return the progress as JSON, for a rank that may take over."""
+        """Return the progress as a JSON-serializable dict, for a rank that may take over."""
         return {"errors": self.errors, "steps": self.steps, "ended": self.stop_requested}
 
     def load_state(self, state: dict[str, Any]) -> None:
-        """Restore the `state` of another rank."""
+        """Restore the progress from the `state` of another rank."""
         self.errors[:] = state["errors"]
         self.steps, self.stop_requested = state["steps"], state["ended"]

@@ -1,4 +1,4 @@
-"""Streaming DiLoCo: one fragment of the weights at a time, in four bits, while training goes on.
+"""Streaming DiLoCo: the weights are synchronized one fragment at a time, in four bits, while training continues.
 
 Douillard et al. 2025, "Streaming DiLoCo with overlapping communication", Algorithm 2, with Θ the common weights:
 
@@ -10,9 +10,9 @@ Douillard et al. 2025, "Streaming DiLoCo with overlapping communication", Algori
     11        Θ_p ← OuterOpt(Θ_p, Δ)
     12        θ_m,p ← α θ_m,p + (1 - α) Θ_p
 
-Deviations: fragments are equal runs of the flat weights, not strided layers, for small networks have few. A mean takes
-two messages, each of which has half of τ: so τ is 2, not 1. Both are compressed, with error feedback. In the end every
-fragment that is not on its way makes one more outer step.
+Deviations: fragments are equal slices of the flat weights rather than strided layers, because small networks have few
+layers. An average takes two messages, each with half of τ, so τ defaults to 2 instead of 1. Both messages are
+compressed, with error feedback. At the end, every fragment that is not in flight takes one more outer step.
 """
 
 from collections.abc import Iterator
@@ -34,28 +34,28 @@ from anabranch.strategies.task import Task
 from anabranch.types import Step
 from anabranch.utils.fields import check_ranges, option
 
-_IN_FLIGHT = 2  # a value of a fragment's `owed`; 1 means that its mean has arrived but is not applied yet
+_IN_FLIGHT = 2  # a value of `_Fragment._pending`; 1 means that the mean has arrived but is not applied yet
 
 
 @declared(
     "streaming-diloco",
-    "diloco, a fragment at a time, sent while workers compute",
+    "DiLoCo that synchronizes one fragment of the weights at a time, overlapped with computation",
     steps="in rounds",
     gain=4,
     self_contained=True,
 )
 @dataclass(frozen=True)
 class StreamingDiLoCo:
-    """Outer steps fragment by fragment, behind the inner ones."""
+    """DiLoCo that synchronizes one weight fragment at a time, overlapped with local steps (Douillard et al. 2025)."""
 
-    rule: Rule = option(DEFAULT_RULE, "the inner optimizer, of each replica", flag=None, paper="InnerOpt")
-    every: int = option(100, "batches between two averages", least=1, paper="H")
+    rule: Rule = option(DEFAULT_RULE, "inner optimizer of each worker", flag=None, paper="InnerOpt")
+    every: int = option(100, "local steps between synchronizations", least=1, paper="H")
     fragments: int | None = fragments_option()
     delay: int | None = delay_option()
     mixing: float | None = option(
         None,
-        "the part of its own weights that a worker keeps when a fragment arrives",
-        usual="0.5, or 0 without a delay,",
+        "fraction of its local weights that a worker keeps when a synchronized fragment arrives",
+        usual="0.5 (0 without a delay)",
         least=0,
         below=1,
         paper="α",
@@ -70,28 +70,28 @@ class StreamingDiLoCo:
         Fragments.of(self.every, self.fragments, self.delay)
 
     def run(self, task: Task, comm: Communicator) -> Iterator[Step]:
-        """Train replicas that never all stand still for all their weights."""
+        """Train on this rank's shard, and synchronize the fragments of the weights in turn in the background."""
         check_undivided(comm, "streaming-diloco")
         w, plan = task.objective.weights, Fragments.of(self.every, self.fragments, self.delay)
         comm.broadcast(w, root=0)
         task.keep("weights", w)
         optimizer = task.optimizer(self.rule, w)
         alpha = 0.5 * bool(plan.delay) if self.mixing is None else self.mixing
-        parts = [_Fragment(task, comm, self, p, w[cut]) for p, cut in enumerate(plan.slices(len(w)))]
+        parts = [_Fragment(task, comm, self, p, w[bounds]) for p, bounds in enumerate(plan.slices(len(w)))]
 
-        def aged(steps: int) -> list[_Fragment]:
-            """The fragment that left so many steps ago, if one did."""
+        def sent_ago(steps: int) -> list[_Fragment]:
+            """Return a list with the fragment that was sent `steps` steps ago, or an empty list."""
             turn = plan.latest(task.steps - steps)
             return [parts[turn % plan.count]] if turn >= 0 and plan.leaves(turn) == task.steps - steps else []
 
         def after_step() -> None:
-            for part in aged(plan.delay) if plan.delay else ():  # 9, before the next one leaves
+            for part in sent_ago(plan.delay) if plan.delay else ():  # 9, before the next fragment is sent
                 part.receive(alpha)
-            for part in aged(0):  # 6
+            for part in sent_ago(0):  # 6
                 part.send()
                 if not plan.delay:
                     part.receive(alpha)
-            for part in aged(plan.delay // 2) if plan.delay > 1 else ():
+            for part in sent_ago(plan.delay // 2) if plan.delay > 1 else ():
                 part.relay()
 
         def settle() -> None:
@@ -99,68 +99,70 @@ class StreamingDiLoCo:
                 part.settle()
 
         task.before_saving(settle)
-        task.judged_by(lambda ranks: torch.cat([part.ended(ranks, fresh=part in aged(0)) for part in parts]))
+        task.evaluate_with(
+            lambda ranks: torch.cat([part.final_weights(ranks, fresh=part in sent_ago(0)) for part in parts])
+        )
         rounds = Rounds(task, optimizer, 1, after_step)
         for batches in task.epochs(comm, stepwise=True):
             yield from rounds.epoch(batches)
             settle()
         for part in parts:
-            part.end(fresh=part in aged(0))
+            part.end(fresh=part in sent_ago(0))
 
 
 class _Fragment:
-    """Fragment `p` of one replica, whose weights `w` [n] are."""
+    """One replica's weight fragment number `p`, with its outer optimizer. `w` [n] is a view of the local weights."""
 
     def __init__(self, task: Task, comm: Communicator, options: StreamingDiLoCo, p: int, w: Tensor) -> None:
         self._w, self._common, self._delta = w, w.clone(), torch.zeros_like(w)
         self._mean = GradualMean(comm, w, codec(options.compress) if comm.size > 1 else None, task.objective.applied)
         self._outer = task.optimizer(nesterov(options), self._common)
-        self._owed, self._travels = torch.zeros(1, dtype=torch.uint8), False
+        self._pending, self._is_in_flight = torch.zeros(1, dtype=torch.uint8), False
         self._keep = partial(task.keep_all, "")
-        self._message = {f"delta.{p}": self._delta, f"unsent.{p}": self._mean.error, f"owed.{p}": self._owed}
+        self._message = {f"delta.{p}": self._delta, f"unsent.{p}": self._mean.error, f"owed.{p}": self._pending}
         for name, tensor in ({f"common.{p}": self._common} | self._message).items():
             task.keep(name, tensor)
-        if int(self._owed) == _IN_FLIGHT:
-            self._begin()
+        if int(self._pending) == _IN_FLIGHT:
+            self._start_transfer()
 
     def send(self) -> None:
         torch.sub(self._common, self._w, out=self._delta)  # 7
-        self._begin()
+        self._start_transfer()
 
-    def _begin(self) -> None:
-        # Until the mean has arrived, the task's state is the one from which the message can be sent again.
-        self._owed[0] = _IN_FLIGHT
+    def _start_transfer(self) -> None:
+        # Until the mean arrives, checkpoints hold the state from which the message can be sent again.
+        self._pending[0] = _IN_FLIGHT
         self._keep({name: tensor.clone() for name, tensor in self._message.items()})
         self._mean.begin(self._delta)  # 8
-        self._owed[0] = self._travels = True
+        self._pending[0] = self._is_in_flight = True
 
     def relay(self) -> None:
-        if self._travels:
+        if self._is_in_flight:
             self._mean.serve()
 
     def settle(self) -> None:
-        """Wait for the mean, if it travels; it is applied no sooner for that."""
-        if self._travels:
+        """Wait for this fragment's average if it is in flight, without applying it."""
+        if self._is_in_flight:
             self._mean.finish()
             self._keep(self._message)
-        self._travels = False
+        self._is_in_flight = False
 
     def receive(self, alpha: float) -> None:
         self.settle()  # 10
         self._outer.step(self._delta)  # 11
         self._w.mul_(alpha).add_(self._common, alpha=1 - alpha)  # 12
-        self._owed[0] = False
+        self._pending[0] = False
 
     def end(self, *, fresh: bool) -> None:
-        if not (fresh or self._owed):
+        if not (fresh or self._pending):
             self.send()
-        if self._owed:
+        if self._pending:
             self.receive(0.0)
         self._w.mul_(0).add_(self._common)  # unlike a copy, this keeps a NaN that was never sent
 
-    def ended(self, ranks: Communicator, *, fresh: bool) -> Tensor:
-        """What `end` would make of it, without compression."""
-        if self._owed:
+    def final_weights(self, ranks: Communicator, *, fresh: bool) -> Tensor:
+        """Return this fragment's final weights if training stopped now, ignoring compression."""
+        if self._pending:
             return self._outer.would_make(self._delta)
         if fresh:
             return self._common

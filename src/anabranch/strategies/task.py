@@ -1,8 +1,8 @@
-"""What a strategy is given: an objective, this rank's batches, and when to end.
+"""The `Task` that a strategy trains: an objective, this rank's batches and a stopping criterion.
 
-Stopping is data, and every decision that ranks must share (the end, a checkpoint, an interruption) is taken in one
-place. Ranks in step take it together: `_end_epoch`, after one small allreduce; a rank that left its loop alone would
-leave the others waiting. Ranks at their own pace (`passes`) leave it to one of them: see `parameter_server`.
+Every decision that ranks must share (ending, saving a checkpoint, stopping on a signal) is made in one place.
+Synchronous ranks make it together in `_end_epoch`, after a small allreduce, because a rank that left its loop alone
+would block the others. Asynchronous ranks (`passes`) delegate it to one rank: see `parameter_server`.
 """
 
 import itertools
@@ -20,36 +20,36 @@ from anabranch.errors import DivergedError, Interrupted, UsageError
 from anabranch.objectives.base import Objective
 from anabranch.optim import FlatOptimizer, Rule
 from anabranch.seeding import derive_seed, generator
-from anabranch.strategies.judged import Judged, lent
-from anabranch.strategies.monitor import EpochReport, Monitor, Silent, TaskState, Throughput, Watch
+from anabranch.strategies.judged import Judged, swap_weights
+from anabranch.strategies.monitor import EpochReport, Monitor, NullJournal, TaskState, Throughput, Watch, get_hook
 from anabranch.strategies.shard import Shard
 from anabranch.strategies.stopping import EpochLog, Stopping
 from anabranch.strategies.task_state import CheckpointState, Tally
 from anabranch.types import Batch, Step
 
-_DRAWN = int.from_bytes(b"workers")
+_PERMUTATION_SEED = int.from_bytes(b"workers")
 _STOP = 2  # a stop request outranks a checkpoint request (1) in the max-allreduce
 
 Measure = Callable[[], tuple[float, int]]
-"""This rank's part of the error that the stopping criterion watches: (sum over examples, number of examples)."""
+"""A function that returns this rank's share of the monitored error, as (sum over examples, number of examples)."""
 
 
 class Task:
-    """One rank's part of one training task.
+    """One rank's view of a training phase: the objective, its batches, checkpoint state and stopping criterion.
 
     Args:
-        objective: what is trained.
-        shard: this rank's examples.
-        stopping: the criterion; the same on every rank.
-        seed: of this rank's noise.
-        name: for messages, such as "layer 1 (784-500)".
-        restored: where an earlier run stopped.
-        monitor: hears of every step and epoch.
-        measure: the error that `stopping` watches; by default the mean loss of the epoch's own batches.
-        finish: turns the mean of `measure` into the error (the root of a mean square, say).
-        quantity: what the error is called.
-        keep_best: whether `restore_best` is to find the weights of the epoch with the lowest error.
-        watch: finds what is to be said of an epoch's loss.
+        objective: The weights to train and their loss function.
+        shard: This rank's training examples.
+        stopping: Stopping criterion. It must be the same on every rank.
+        seed: Seed of this rank's random number generators.
+        name: Name of the task in messages, such as "layer 1 (784-500)".
+        restored: Checkpoint state to resume from.
+        monitor: Receiver of step and epoch events.
+        measure: Function that computes the error for `stopping`. Default: the epoch's mean training loss.
+        finish: Function that converts the mean of `measure` to the error, such as a square root for an RMS error.
+        quantity: Name of the error in messages.
+        keep_best: Whether to keep the weights of the epoch with the lowest error, for `restore_best`.
+        watch: Function that returns a warning if the loss shows no progress.
     """
 
     def __init__(
@@ -69,9 +69,9 @@ class Task:
         watch: Watch | None = None,
     ) -> None:
         self.objective, self.shard, self.stopping, self.name = objective, shard, stopping, name
-        self._seed, self._monitor = seed, monitor or Silent()
+        self._seed, self._monitor = seed, monitor or NullJournal()
         # Polling and failover are optional: a monitor that only follows the protocol has neither.
-        self._journal = monitor if isinstance(monitor, Silent) else Silent()
+        self._journal = monitor if isinstance(monitor, NullJournal) else NullJournal()
         self._measure, self._finish, self._quantity = measure, finish, quantity
         self._watch = watch
         self._restored = restored or TaskState()
@@ -86,24 +86,24 @@ class Task:
 
     @property
     def epoch(self) -> int:
-        """Finished epochs, which is the number of the running one, counted from 0."""
+        """Number of finished epochs, which is also the zero-based index of the current epoch."""
         return len(self.errors)
 
     @property
     def steps(self) -> int:
-        """Updates so far, those before an interruption included; ranks in step have made as many at any meeting."""
+        """Number of updates so far, including those before a resume. Synchronous ranks have the same count."""
         return self._log.steps
 
     def keep(self, name: str, tensor: Tensor) -> None:
-        """Have `tensor` in every checkpoint; in a resumed run it is filled with what was saved, now."""
+        """Save `tensor` in every checkpoint. In a resumed run, fill it with the saved value immediately."""
         self._state.register(name, tensor)
 
-    def kept(self, prefix: str) -> dict[str, Tensor]:
-        """What an earlier run has saved under names that begin so, by the rest of the name."""
+    def restored_tensors(self, prefix: str) -> dict[str, Tensor]:
+        """Return the tensors of the resumed checkpoint whose names begin with `prefix`, without the prefix."""
         return self._state.restored(prefix)
 
     def uses_correction(self, name: str) -> bool:
-        """Return whether to apply a correction of the strategy. A run that began without it resumes without it."""
+        """Return whether to apply the algorithm fix `name`. It is off when resuming a run that began without it."""
         return self._state.register_correction(name)
 
     def pool_statistics(self) -> None:
@@ -111,65 +111,68 @@ class Task:
         self._pools = True
 
     def keep_all(self, prefix: str, tensors: Mapping[str, Tensor]) -> None:
-        """Have `tensors` in every checkpoint from now on, under names that begin so."""
+        """Save `tensors` in all future checkpoints, with `prefix` before their names. This does not restore them."""
         self._state.registered |= {prefix + name: tensor for name, tensor in tensors.items()}
 
     def optimizer(self, rule: Rule, weights: Tensor) -> FlatOptimizer:
-        """`rule` at work on `weights` [P], with its schedule driven by the epochs and its state in every checkpoint."""
-        whole = len(weights) == len(self.objective.weights)
-        optimizer = rule.build(weights, *((self.objective.shapes(), self.objective.length) if whole else ()))
+        """Build an optimizer for `weights` [P] from the settings in `rule`.
+
+        The task advances its learning rate schedule every epoch, and saves its state in every checkpoint.
+        """
+        is_full_model = len(weights) == len(self.objective.weights)
+        optimizer = rule.build(weights, *((self.objective.shapes(), self.objective.length) if is_full_model else ()))
         self._state.register_optimizer(optimizer)
         return optimizer
 
-    def judged_by(self, weights: Judged) -> None:
-        """At the end of an epoch `weights` are judged by the monitor, and measured, in place of this rank's own.
+    def evaluate_with(self, weights: Judged) -> None:
+        """Evaluate the model with the result of `weights(comm)` after each epoch, instead of this rank's weights.
 
-        For strategies whose workers differ then. It takes no virtual time.
+        Use it if the workers' weights differ at the end of an epoch. The call takes no simulated time.
         """
         self._judged = weights
 
     def before_saving(self, settle: Callable[[], None]) -> None:
-        """Have `settle` called before the state is taken: for messages that are under way, and belong to it."""
+        """Register `settle` to be called before each checkpoint, to complete the messages that are in flight."""
         self._settle = settle
 
-    def shuffled(self, n: int, number: int) -> list[int]:
-        """The random order of this `number` of 0 to n - 1, the same on every rank."""
-        return torch.randperm(n, generator=generator(_DRAWN, self.shard.seed, number)).tolist()
+    def random_permutation(self, n: int, number: int) -> list[int]:
+        """Return a random permutation of `range(n)`, seeded by `number`. It is the same on every rank."""
+        return torch.randperm(n, generator=generator(_PERMUTATION_SEED, self.shard.seed, number)).tolist()
 
     def skip(self) -> None:
-        """Let a step pass that this rank does not make."""
+        """Advance the step count without an update, for a step in which this rank does not train."""
         self._log.steps += 1
 
     def epochs(self, comm: Communicator, *, stepwise: bool = False) -> Iterator[Iterator[Batch]]:
-        """The batches of one epoch after another, until all ranks agree to end.
+        """Yield an iterator over this rank's batches for each epoch, until all ranks agree to stop.
 
-        With `stepwise` the strategy promises that it keeps all its state (`keep`), and takes a batch only when it is
-        done with the one before. Then a long epoch may be saved, and stopped, between any two batches.
+        With `stepwise`, the task can save and stop between any two batches. The strategy must then register all of its
+        state with `keep`, and finish each batch before it takes the next.
 
         Raises:
-            Interrupted: a signal came on some rank; a checkpoint was written.
+            Interrupted: A rank received a stop signal. A checkpoint was written.
         """
         while not self.is_done:
             self.objective.start_epoch(derive_seed(self._seed, self.epoch))
             self.advance(self.epoch)
             self._tally.start()
-            yield self._stepwise(comm) if stepwise and self._journal.polls else self.shard.batches(self.epoch)
+            yield self._iter_interruptible(comm) if stepwise and self._journal.polls else self.shard.batches(self.epoch)
             self._end_epoch(comm)
 
     def step(self, loss: float, batch: Batch) -> Step:
-        """Account for one update.
+        """Record one update on `batch` with its mean `loss`, and return the `Step` for the strategy to yield.
 
         Raises:
-            DivergedError: the loss is not finite.
+            DivergedError: The loss is not finite.
         """
-        return self.tally(loss, len(batch))
+        return self.record_step(loss, len(batch))
 
-    def tally(self, loss: float, examples: int) -> Step:
-        """As `step`, of an update with so many examples and their mean loss.
+    def record_step(self, loss: float, examples: int) -> Step:
+        """Record one update from its mean loss and number of examples, and return the `Step` to yield.
 
-        A loss on a device is looked at later, together with others, at the latest at the end of the epoch.
+        Losses on a device are read in bulk later, at the latest at the end of the epoch.
         """
-        epoch = min(self.epoch, self.stopping.limit - 1)  # what is under way when the last one ends belongs to it
+        epoch = min(self.epoch, self.stopping.limit - 1)  # steps in flight at the end belong to the last epoch
         step = Step(self._log.steps, epoch, loss, examples)
         self._log.steps += 1
         self._tally.add(step, self._diverged)
@@ -186,7 +189,7 @@ class Task:
         return self.errors.index(min(self.errors))
 
     def restore_best(self, comm: Communicator) -> None:
-        """Give all ranks the weights, and the buffers, with which the first one was judged at `best_epoch`."""
+        """Load the weights and buffers that rank 0 evaluated at `best_epoch` on all ranks. Collective."""
         if self._state.best:
             self._state.best.restore(offstage(comm))
 
@@ -200,98 +203,99 @@ class Task:
         offstage(comm).allreduce(unused, "sum")
         return [index for index, ranks in enumerate(unused.tolist()) if ranks == comm.size]
 
-    def at_own_pace(self) -> None:
-        """The ranks do not go in step: so epochs may end together, with one error, and are one observation then."""
+    def mark_asynchronous(self) -> None:
+        """Declare the workers asynchronous, so epochs that end at once count as one for the stopping criterion."""
         self._log.asynchronous = True
 
     def passes(self) -> Iterator[Batch]:
-        """The batches of one pass over this rank's shard after another, without end: for a rank at its own pace."""
+        """Yield batches from repeated passes over this rank's shard, without end. Asynchronous workers use this."""
         for number in itertools.count(self.epoch):
-            yield from self.one_pass(number)
+            yield from self.iter_pass(number)
 
-    def one_pass(self, number: int) -> Iterator[Batch]:
-        """The batches of the pass of this `number`, which has an order of its own: likewise."""
+    def iter_pass(self, number: int) -> Iterator[Batch]:
+        """Yield the batches of one pass over this rank's shard, shuffled with the pass index `number` as a seed."""
         self.objective.start_epoch(derive_seed(self._seed, number))
         yield from self.shard.batches(number)
 
     def advance(self, epoch: int) -> None:
-        """Bring the schedules of all optimizers to `epoch`, counted from 0.
+        """Advance the learning rate schedules of all optimizers to the zero-based `epoch`.
 
-        What is under way when the last epoch ends belongs to it, and has its rate.
+        Steps that are still in flight after the last epoch use the learning rate of that epoch.
         """
         for optimizer in self._state.optimizers:
             optimizer.advance(min(epoch, self.stopping.limit - 1))
 
     def end_epoch(self, loss: float, examples: int) -> bool:
-        """An epoch of `examples` with this mean loss has ended, as the caller alone has found; whether it is the last.
+        """Record the end of an epoch on this rank alone, and return whether training is finished.
 
-        The error that the stopping criterion watches is the loss.
+        Asynchronous strategies call this on the rank that tracks epochs. `loss` is the mean over the epoch's
+        `examples`, and serves as the error for the stopping criterion.
 
         Raises:
-            DivergedError: the weights are not finite.
+            DivergedError: The weights are not finite.
         """
         self.check_finite()
-        last = self._conclude(loss, loss, examples, "loss" if self._measure else self._quantity)
+        last = self._record_epoch(loss, loss, examples, "loss" if self._measure else self._quantity)
         if self.objective.adopt_changes():
             raise UsageError(
-                "a callback has frozen or unfrozen parameters, but the workers of an asynchronous strategy would not "
-                "notice. Use a synchronous strategy, or train in stages, one call for each."
+                "A callback froze or unfroze parameters, which asynchronous strategies do not support. Use a "
+                "synchronous strategy, or train in stages with one call for each stage."
             )
         return last
 
     def check_finite(self) -> None:
-        """Refuse to go on with weights that are infinite or NaN.
+        """Check that the weights and all recorded losses are finite.
 
         Raises:
-            DivergedError: they are, or a loss was.
+            DivergedError: A weight or a loss is infinite or NaN.
         """
         self._tally.read(self._diverged)
         if not self.objective.is_finite():
-            raise self._diverged("the weights became infinite or NaN")
+            raise self._diverged("The weights became infinite or NaN")
 
-    def note(self, figures: dict[str, float]) -> None:
-        """Have figures of the strategy's own told with the epoch that ends, by their names."""
+    def log_metrics(self, figures: dict[str, float]) -> None:
+        """Set the strategy's custom metrics, by name, for the report of the current epoch."""
         self._figures = figures
 
-    def signal(self) -> int:
-        """The number of the signal that asked this process to stop, or 0."""
+    def stop_signal(self) -> int:
+        """Return the number of the signal that asked this process to stop, or 0."""
         return self._monitor.stop_signal()
 
     def checkpoint_due(self) -> bool:
-        """Whether this rank wants a checkpoint."""
+        """Return whether this rank requests a checkpoint."""
         return self._monitor.checkpoint_due()
 
     def save(self, comm: Communicator) -> None:
         """Write a checkpoint, together with all ranks of `comm`."""
         self._monitor.save(self.state(), comm)
 
-    def tell(self, each: Sequence[Throughput], staleness: float | None) -> None:
-        """Hand on what each worker did in the epoch that ends, and the mean staleness of its gradients."""
-        self._monitor.on_throughput(each, staleness)
+    def report_throughput(self, throughputs: Sequence[Throughput], staleness: float | None) -> None:
+        """Report each worker's throughput in the current epoch, and the mean gradient staleness, to the monitor."""
+        self._monitor.on_throughput(throughputs, staleness)
 
-    def report(self, traffic: dict[str, Any]) -> None:
-        """Hand the traffic of asynchronous work to the monitor."""
+    def report_traffic(self, traffic: dict[str, Any]) -> None:
+        """Report the push and fetch statistics of asynchronous training to the monitor."""
         self._monitor.on_traffic(traffic)
 
-    def account(self) -> dict[str, Any]:
+    def failover_state(self) -> dict[str, Any]:
         """Return the progress that another rank needs to take over if this one fails."""
         return self._log.state() | {"monitor": self._journal.failover_state()}
 
-    def succeed(self, account: dict[str, Any]) -> None:
-        """Restore progress from the `account` of the leading rank."""
-        self._log.load_state(account)
-        if account["monitor"]:
-            self._journal.load_failover_state(account["monitor"])
+    def load_failover_state(self, state: dict[str, Any]) -> None:
+        """Restore progress from the `failover_state` of the leader."""
+        self._log.load_state(state)
+        if state["monitor"]:
+            self._journal.load_failover_state(state["monitor"])
 
-    def lead(self) -> None:
-        """From now on this rank is the one whose monitor hears of steps and epochs."""
+    def take_over(self) -> None:
+        """Make this rank the leader, whose monitor records and displays steps and epochs."""
         self._journal.take_over()
 
     def interrupted(self, signal_number: int) -> Interrupted:
-        """The error with which a task ends early; a checkpoint must have been written."""
-        return Interrupted(signal_number, f"stopped by a signal in {self.name} after epoch {self.epoch}.")
+        """Return the exception to raise when a signal stops the task. Write a checkpoint before raising it."""
+        return Interrupted(signal_number, f"Stopped by a signal in {self.name} after epoch {self.epoch}.")
 
-    def _stepwise(self, comm: Communicator) -> Iterator[Batch]:
+    def _iter_interruptible(self, comm: Communicator) -> Iterator[Batch]:
         start = self._restored.position if self.epoch == len(self._restored.errors) else 0
         if start:
             self._state.restore_within_epoch(self._tally)
@@ -307,21 +311,21 @@ class Task:
             if signal_number:
                 comm.barrier()
                 where = f"{self.name} after step {done:,} of epoch {self.epoch + 1}"
-                raise Interrupted(signal_number, f"stopped by a signal in {where}.")
+                raise Interrupted(signal_number, f"Stopped by a signal in {where}.")
 
     def _end_epoch(self, comm: Communicator) -> None:
         self.check_finite()
         self.objective.share_state(offstage(comm), self._tally.examples, pool=self._pools)
-        with self._to_be_judged(comm):
+        with self._use_evaluation_weights(comm):
             losses = self._tally.loss, self._tally.examples
             sums = torch.tensor([*(self._measure() if self._measure else losses), *losses], dtype=torch.float64)
             comm.allreduce(sums, op="sum")
             signal_number, checkpoint_due = self._monitor.stop_signal(), self._monitor.checkpoint_due()
-            self._monitor.meet(comm)
+            get_hook(self._monitor, "on_epoch_sync")(comm)
             error = self._finish(float(sums[0] / sums[1]))
             if not math.isfinite(error):
-                raise self._diverged(f"the {self._quantity} became {error}")
-            self._conclude(error, float(sums[2] / sums[3]), int(sums[3]), self._quantity)
+                raise self._diverged(f"The {self._quantity} became {error}")
+            self._record_epoch(error, float(sums[2] / sums[3]), int(sums[3]), self._quantity)
             self.objective.adopt_changes()
             if self._state.best and self.best_epoch == self.epoch - 1:
                 self._state.best.update()
@@ -333,16 +337,16 @@ class Task:
         if signal_number or request or self.is_done:
             self.save(comm)
         if signal_number:
-            comm.barrier()  # The first rank that leaves may end the world: all must have saved by then.
+            comm.barrier()  # The first rank to exit may end the whole job, so all must have saved by then.
             raise self.interrupted(signal_number)
 
-    def _to_be_judged(self, comm: Communicator) -> AbstractContextManager[None]:
-        """While it lasts the weights are those that the strategy wants to be judged by, if anybody wants to know."""
-        if self._judged is None or not (self._measure or self._monitor.judges()):
+    def _use_evaluation_weights(self, comm: Communicator) -> AbstractContextManager[None]:
+        """Return a context that swaps in the weights of `evaluate_with`, if anything evaluates them."""
+        if self._judged is None or not (self._measure or get_hook(self._monitor, "is_evaluating")()):
             return nullcontext()
-        return lent(self.objective.weights, self._judged(offstage(comm)))
+        return swap_weights(self.objective.weights, self._judged(offstage(comm)))
 
-    def _conclude(self, error: float, loss: float, examples: int, quantity: str) -> bool:
+    def _record_epoch(self, error: float, loss: float, examples: int, quantity: str) -> bool:
         self.errors.append(error)
         last = self._log.meets(self.stopping)
         rate = self._state.optimizers[0].learning_rate if self._state.optimizers else None
@@ -365,18 +369,40 @@ class Task:
         return last or self._log.stop_requested
 
     def settle(self) -> None:
-        """Wait for the strategy's messages that are in flight. It needs the other ranks' help."""
+        """Wait for the strategy's messages that are in flight. The other ranks must call this too."""
         self._settle()
 
     def state(self, *, settle: bool = True) -> TaskState:
-        """Return what a checkpoint holds of this rank, by default after `settle`."""
+        """Return this rank's checkpoint state. With `settle`, first wait for messages that are in flight."""
         if settle:
             self._settle()
         return TaskState(tuple(self.errors), self._log.steps, self._state.collect(), self._log.stop_requested)
 
-    def _diverged(self, what: str) -> DivergedError:
-        where, kept = f"{what} in {self.name}, epoch {self.epoch + 1}", "checkpoints from before are kept."
-        if not self._state.optimizers:
-            return DivergedError(f"{where}: {DivergedError.remedy}, or look for extreme values in the data; {kept}")
-        rate = self._state.optimizers[0].learning_rate
-        return DivergedError(f"{where}, at learning rate {rate:g}: {DivergedError.remedy} (try {rate / 10:g}); {kept}")
+    def _diverged(self, problem: str) -> DivergedError:
+        message = f"{problem} in {self.name}, epoch {self.epoch + 1}"
+        if self._state.optimizers:
+            rate = self._state.optimizers[0].learning_rate
+            message += f", at learning rate {rate:g}. To fix this, {DivergedError.remedy} (try {rate / 10:g})"
+        else:
+            message += f". To fix this, {DivergedError.remedy}, or check the data for extreme values"
+        return DivergedError(f"{message}. Earlier checkpoints are kept.")
+
+    def tell(self, each: Sequence[Throughput], staleness: float | None) -> None:  # deprecated
+        """Call `report_throughput`. This name is deprecated."""
+        self.report_throughput(each, staleness)
+
+    def succeed(self, account: dict[str, Any]) -> None:  # deprecated
+        """Call `load_failover_state`. This name is deprecated."""
+        self.load_failover_state(account)
+
+    account = failover_state  # deprecated
+    at_own_pace = mark_asynchronous  # deprecated
+    judged_by = evaluate_with  # deprecated
+    kept = restored_tensors  # deprecated
+    lead = take_over  # deprecated
+    note = log_metrics  # deprecated
+    one_pass = iter_pass  # deprecated
+    report = report_traffic  # deprecated
+    shuffled = random_permutation  # deprecated
+    signal = stop_signal  # deprecated
+    tally = record_step  # deprecated

@@ -14,56 +14,58 @@ from anabranch.objectives.base import Objective
 from anabranch.optim import FlatOptimizer
 from anabranch.types import Step
 
-# The losses of an epoch's steps. Those on a device are looked at many at once, for each look waits for the device.
-
-
-_TOGETHER = 100
+_READ_INTERVAL = 100  # steps
 Diverged = Callable[[str], Exception]
-"""Makes the error of a loss that is not finite, of what is said about it. It is the task's own, and must not be kept: a
-task that refers to itself holds its memory, and the checkpoint that it came from, until Python looks for such rings."""
+"""A function that builds the exception for a non-finite loss from a description of the problem.
+
+It is a bound method of the task, so do not store it: the reference cycle would keep the task and its restored
+checkpoint in memory until the garbage collector runs.
+"""
 
 
 class Tally:
-    """Sums losses, and hands every step on with its loss as a number.
+    """The running sum of an epoch's losses, which passes each step to a callback once its loss is a Python float.
+
+    Losses on a device are read in bulk, because each read synchronizes with the device.
 
     Args:
-        told: of each step, in their order.
+        on_step: Callback for each step, called in order.
 
     Attributes:
-        loss: summed over the examples since the epoch began, as far as it was looked at.
-        examples: of those steps.
+        loss: Sum of the per-example losses that have been read since the epoch began.
+        examples: Number of examples in that sum.
     """
 
-    def __init__(self, told: Callable[[Step], None]) -> None:
-        self._told = told
+    def __init__(self, on_step: Callable[[Step], None]) -> None:
+        self._told = on_step
         self._unread: list[Step] = []
         self.start()
 
     def start(self) -> None:
-        """An epoch begins."""
+        """Reset the sums for a new epoch."""
         self.loss, self.examples = 0.0, 0
 
     def add(self, step: Step, diverged: Diverged) -> None:
-        """Take in a step, whose loss may be a tensor: see `objectives.base.number`."""
+        """Add a step, whose loss may still be a tensor on a device (see `objectives.base.number`)."""
         loss: object = step.loss
         if isinstance(loss, Tensor):
             self._unread.append(step)
         else:
-            self._account(step, diverged)
-        if len(self._unread) >= _TOGETHER:
+            self._accumulate(step, diverged)
+        if len(self._unread) >= _READ_INTERVAL:
             self.read(diverged)
 
     def read(self, diverged: Diverged) -> None:
-        """Look at the losses that are still on a device."""
+        """Read the losses that are still on a device, and add them to the sums."""
         steps, self._unread = self._unread, []
         if steps:
             losses = torch.stack([torch.as_tensor(step.loss) for step in steps]).tolist()
             for step, loss in zip(steps, losses, strict=True):
-                self._account(replace(step, loss=loss), diverged)
+                self._accumulate(replace(step, loss=loss), diverged)
 
-    def _account(self, step: Step, diverged: Diverged) -> None:
+    def _accumulate(self, step: Step, diverged: Diverged) -> None:
         if not math.isfinite(step.loss):
-            raise diverged(f"the loss became {step.loss}")
+            raise diverged(f"The loss became {step.loss}")
         self.loss += step.loss * step.examples
         self.examples += step.examples
         self._told(step)
@@ -73,7 +75,7 @@ OBJECTIVE = "objective."
 """Prefix of the objective's state among the tensors of a checkpoint."""
 
 CORRECTION = "correction."
-"""Prefix of the marks that `Task.uses_correction` leaves there."""
+"""Prefix of the marker tensors that `Task.uses_correction` adds to a checkpoint."""
 
 _BEST = "best."
 _WITHIN_EPOCH = "within the epoch."
@@ -81,10 +83,10 @@ _STATE = "state."
 
 
 class CheckpointState:
-    """The tensors of one rank's task that checkpoints hold, by name.
+    """The named tensors that one rank's task saves in checkpoints and restores from them.
 
     Args:
-        objective: Its state is restored at once, and is part of every checkpoint.
+        objective: The task's objective. Its state is restored immediately, and saved in every checkpoint.
         restored: The tensors of the checkpoint from which the task resumes; empty for a new task.
         keep_best: Whether to keep a snapshot of the best epoch.
 
@@ -124,7 +126,10 @@ class CheckpointState:
         self.optimizers.append(optimizer)
 
     def register_correction(self, name: str) -> bool:
-        """Mark checkpoints as using a correction, unless the restored one lacks the mark. Return whether it is used."""
+        """Return whether the algorithm fix `name` applies, and if so record that in future checkpoints.
+
+        It applies to new runs, and to resumed runs whose checkpoint has its marker.
+        """
         key = CORRECTION + name
         used = not self._restored or key in self._restored
         if used:
@@ -144,11 +149,11 @@ class CheckpointState:
         """Return the extra tensors of a checkpoint within an epoch: the loss so far and the random generators."""
         tensors = {"tally": torch.tensor([tally.loss, tally.examples], dtype=torch.float64)}
         tensors |= {f"noise.{number}": stream.get_state() for number, stream in enumerate(self._objective.streams())}
-        # A split network would take one-dimensional tensors for weights, and two-dimensional ones for units.
+        # Model-parallel checkpoints would mistake 1-D tensors for weights and 2-D tensors for activations.
         return {_WITHIN_EPOCH + name: tensor.view(1, 1, -1) for name, tensor in tensors.items()}
 
     def restore_within_epoch(self, tally: Tally) -> None:
-        """Restore the tensors of `collect_within_epoch`."""
+        """Restore the running loss and the random generators from a checkpoint that was saved within an epoch."""
         saved = {name: tensor.flatten().clone() for name, tensor in self.restored(_WITHIN_EPOCH).items()}
         tally.loss, tally.examples = float(saved["tally"][0]), int(saved["tally"][1])
         for number, stream in enumerate(self._objective.streams()):
@@ -158,11 +163,11 @@ class CheckpointState:
 
 
 class Snapshot:
-    """The weights, buffers and state of `objective` at one moment.
+    """A copy of the weights, buffers and state of an objective.
 
     Args:
-        objective: What is copied and restored.
-        saved: The `tensors` of an interrupted run. If it is empty, the snapshot is of the present moment.
+        objective: The objective to copy and restore.
+        saved: The `tensors` of a snapshot in a checkpoint. If it is empty, the current values are copied.
 
     Attributes:
         tensors: The copies. Buffers have their index as a name, unless the objective's state holds them.
@@ -175,7 +180,7 @@ class Snapshot:
             self.update()
 
     def update(self) -> None:
-        """Copy the present values."""
+        """Replace the snapshot with the objective's current values."""
         state = self._objective.state()
         in_state = {tensor.data_ptr() for tensor in state.values()}
         tensors = {"weights": self._objective.weights} | {_STATE + name: tensor for name, tensor in state.items()}

@@ -1,13 +1,13 @@
-"""The contract of strategies whose workers go at their own pace, wherever their parameters are.
+"""Contract tests for asynchronous strategies.
 
-    converges   on a quadratic, on 1, 2 and 5 workers; all ranks end with the same weights and errors
-    accounts    every example that went through a gradient was pushed and has reached the parameters
-    repeats     in simulated time, under the same seed: the same bits
-    resumes     stopped and resumed it goes on from what was learnt, and makes the epochs that are left
-    diverges    a step that is no number is an error, not a result
+    converges   It finds the minimum of a quadratic with 1, 2 and 5 workers, and all ranks end with the same results.
+    accounts    Every computed gradient is pushed and applied to the parameters.
+    repeats     Simulated runs with the same seed are bitwise identical.
+    resumes     A resumed run continues from the trained weights and runs the remaining epochs.
+    diverges    A non-finite step raises an error.
 
-A strategy with a field `hosting` is tried in windows and on one and two servers, save where it refuses one of these
-with a `UsageError`. Each breach is one sentence that says what to do.
+A strategy with a `hosting` field is tested with MPI windows and with one and two servers, except for placements that
+it rejects with a `UsageError`. Each failure message says how to fix the strategy.
 """
 
 import dataclasses
@@ -36,11 +36,11 @@ from anabranch.testing.tasks import (
     with_rule,
 )
 
-NEAR = 0.15  # to the minimum, after EPOCHS
-RULE = Rule("sgd", learning_rate=0.1)  # windows know no momentum
-LIMIT, STOPPED = 20, 6  # epochs of a run, and of them when it is stopped
-WORSE = 1.3  # the most that the error may rise by when a run goes on
-PLACES = (Hosting(), Hosting("ranks", 1), Hosting("ranks", 2, "hashed"))
+TOLERANCE = 0.15  # allowed distance from the minimum after EPOCHS
+RULE = Rule("sgd", learning_rate=0.1)  # MPI windows do not support momentum
+LIMIT, STOP_EPOCH = 20, 6  # the length of a run in epochs, and the epoch after which it is stopped
+MAX_ERROR_RATIO = 1.3  # the largest factor by which the error may rise when a run resumes
+HOSTINGS = (Hosting(), Hosting("ranks", 1), Hosting("ranks", 2, "hashed"))
 
 
 def is_own_pace(strategy: Strategy) -> bool:
@@ -49,108 +49,112 @@ def is_own_pace(strategy: Strategy) -> bool:
 
 
 def servers(strategy: Strategy) -> int:
-    """Ranks that serve under it."""
+    """Return the number of server ranks that `strategy` uses."""
     hosting: Hosting = strategy.hosting  # type: ignore[attr-defined]
     return hosting.servers
 
 
 def hosted(strategy: Strategy) -> list[Strategy]:
-    """`strategy` as it is, or everywhere that its parameters can be."""
-    changed: Any = strategy
-    fields = {field.name for field in dataclasses.fields(changed)} if dataclasses.is_dataclass(changed) else set()
+    """Return a copy of `strategy` for each parameter placement that it supports, with the test optimizer."""
+    instance: Any = strategy
+    fields = {field.name for field in dataclasses.fields(instance)} if dataclasses.is_dataclass(instance) else set()
     if "hosting" not in fields:
         return [with_rule(strategy, RULE)]
-    found, refusals = list[Strategy](), list[UsageError]()
-    for hosting in PLACES:
+    variants, errors = list[Strategy](), list[UsageError]()
+    for hosting in HOSTINGS:
         try:
-            found.append(with_rule(dataclasses.replace(changed, hosting=hosting), RULE))
-        except UsageError as refusal:
-            refusals.append(refusal)
-    if not found:
-        raise refusals[0]
-    return found
+            variants.append(with_rule(dataclasses.replace(instance, hosting=hosting), RULE))
+        except UsageError as error:
+            errors.append(error)
+    if not variants:
+        raise errors[0]
+    return variants
 
 
 def check_converges(strategy: Strategy) -> None:
-    """The mean of the data is the minimum of the quadratic: it must be found."""
+    """Check that `strategy` finds the minimum of a quadratic, which is the mean of the data."""
     for workers in WORKERS:
         outcomes = train(strategy, workers, stopping=FixedEpochs(EPOCHS), servers=servers(strategy))
         check_agree(outcomes, workers)
-        _check_found(outcomes[0], workers)
+        _check_at_minimum(outcomes[0], workers)
 
 
 def check_accounts(strategy: Strategy) -> None:
-    """What was computed is what was pushed."""
+    """Check that every computed gradient is pushed and applied."""
     for objective in OBJECTIVES:
         journals = [StoppingJournal(0) for _ in range(3 + servers(strategy))]
         train(strategy, 3, objective, journals=journals, servers=servers(strategy))
-        used = journals[0].traffic["examples"]
-        if not used["computed"] == used["pushed"] == used["applied"] >= 3 * len(examples()):
+        counts = journals[0].traffic["examples"]
+        if not counts["computed"] == counts["pushed"] == counts["applied"] >= 3 * len(examples()):
             raise BrokenContract(
-                f"of {used['computed']} examples that went through a gradient {used['pushed']} were pushed: after the "
-                "last of replica.batches() push what is left."
+                f"Gradients were computed for {counts['computed']} examples, but pushed for {counts['pushed']}. "
+                "Push the remaining gradients after the last batch of replica.batches()."
             )
 
 
 def check_repeats(strategy: Strategy) -> None:
-    """Twice the same run."""
+    """Check that two simulated runs with the same seed are bitwise identical."""
     for objective in OBJECTIVES:
         first, second = (train(strategy, 3, objective, servers=servers(strategy)) for _ in range(2))
         if not all(same(a, b) and a.losses == b.losses for a, b in zip(first, second, strict=True)):
             raise BrokenContract(
-                "two simulated runs under one seed end with different bits: draw from generators that the seed and the "
-                "rank determine (anabranch.seeding.generator), and keep nothing from one run to the next."
+                "Two simulated runs with the same seed gave different results. Use generators that depend only on the "
+                "seed and the rank (anabranch.seeding.generator), and keep no state between runs."
             )
 
 
 def check_resumes(strategy: Strategy) -> None:
-    """All ranks stop; what was learnt is there again, and the epochs that are left are made."""
-    serving, stopping = servers(strategy), FixedEpochs(LIMIT)
-    journals = [StoppingJournal(STOPPED if rank == 0 else 0) for rank in range(3 + serving)]
+    """Check that all ranks stop on request, and that a resumed run continues from the trained weights."""
+    n_servers, stopping = servers(strategy), FixedEpochs(LIMIT)
+    journals = [StoppingJournal(STOP_EPOCH if rank == 0 else 0) for rank in range(3 + n_servers)]
     try:
-        train(strategy, 3, stopping=stopping, journals=journals, servers=serving)
+        train(strategy, 3, stopping=stopping, journals=journals, servers=n_servers)
     except Interrupted:
-        saved = [dataclasses.replace(each.saved, errors=journals[0].saved.errors) for each in journals]
+        saved = [dataclasses.replace(journal.saved, errors=journals[0].saved.errors) for journal in journals]
     else:
-        raise BrokenContract("asked to stop it went on: take the batches from replica.batches(), which end then.")
-    before = list(saved[0].errors)
-    after = train(strategy, 3, stopping=stopping, restored=saved, servers=serving)[0].errors[len(before) :]
-    if not (after and after[0] < WORSE * min(before)):
         raise BrokenContract(
-            f"stopped after {len(before)} epochs and resumed it goes on from an error of {after[:1]}, where it had "
-            f"{min(before):.3g}: begin with replica.weights as they are, or fetch."
+            "The strategy ignored a stop request. Take the batches from replica.batches(), which ends on a request."
+        )
+    before = list(saved[0].errors)
+    after = train(strategy, 3, stopping=stopping, restored=saved, servers=n_servers)[0].errors[len(before) :]
+    if not (after and after[0] < MAX_ERROR_RATIO * min(before)):
+        raise BrokenContract(
+            f"A run that was resumed after {len(before)} epochs continued with an error of {after[:1]}, although it "
+            f"had reached {min(before):.3g}. Start from the existing replica.weights, or fetch the parameters first."
         )
 
 
 def check_world(strategy: Strategy, comm: Communicator) -> None:
-    """On the ranks of `comm` it must find the minimum, too, and end with the same weights everywhere. Collective.
+    """Check that `strategy` converges on the ranks of `comm`, with the same final weights on all. Collective.
 
-    The parameters are where `strategy` says; on MPI the order of what workers push, and so the bits, is not fixed.
+    It uses the strategy's own `hosting`. Under MPI the order of pushes varies, so results are not bitwise reproducible.
     """
-    serving = servers(strategy)
-    workers = comm.size - serving
+    n_servers = servers(strategy)
+    workers = comm.size - n_servers
     if workers < 1:
-        raise UsageError(f"{serving} servers leave no worker of {comm.size} ranks: start more.")
-    part = make_shard(comm.rank - serving, workers)
-    here = train_on(comm, with_rule(strategy, RULE), stopping=FixedEpochs(EPOCHS), part=part)
-    of_first = here.weights.clone()
-    comm.broadcast(of_first, root=0)
-    check_agree([RankResult(of_first, [], here.errors), here], workers)
-    _check_found(here, workers)
+        raise UsageError(
+            f"The strategy needs {n_servers} servers and a worker, but got {comm.size} ranks. Start more ranks."
+        )
+    part = make_shard(comm.rank - n_servers, workers)
+    result = train_on(comm, with_rule(strategy, RULE), stopping=FixedEpochs(EPOCHS), part=part)
+    root_weights = result.weights.clone()
+    comm.broadcast(root_weights, root=0)
+    check_agree([RankResult(root_weights, [], result.errors), result], workers)
+    _check_at_minimum(result, workers)
 
 
-def _check_found(outcome: RankResult, workers: int) -> None:
+def _check_at_minimum(outcome: RankResult, workers: int) -> None:
     if len(outcome.errors) != EPOCHS:
         raise BrokenContract(
-            f"on {workers} workers {len(outcome.errors)} epochs of {EPOCHS} were counted: push what each batch gives, "
-            "for pushes tell how far the training is."
+            f"With {workers} workers, {len(outcome.errors)} epochs were counted instead of {EPOCHS}. Push the result "
+            "of every batch, because progress is measured by pushes."
         )
-    off = float((outcome.weights - examples().features.mean(0)).abs().max())
-    if not off < NEAR:
+    distance = float((outcome.weights - examples().features.mean(0)).abs().max())
+    if not distance < TOLERANCE:
         raise BrokenContract(
-            f"on {workers} workers it ends {off:.3g} from the minimum of a quadratic, after {EPOCHS} epochs at rate "
-            f"{RULE.learning_rate}: what is pushed must suit the plan's update (gradients for Descend, differences for "
-            "Add, weights for Put)."
+            f"With {workers} workers, the strategy ended {distance:.3g} from the minimum of a quadratic after {EPOCHS} "
+            f"epochs at learning rate {RULE.learning_rate}. Push the values that the plan's update expects: gradients "
+            "for Descend, differences for Add, or weights for Put."
         )
 
 

@@ -1,4 +1,4 @@
-"""The contract that a strategy must keep: `synchronous.py` or `asynchronous.py`, whichever is its kind."""
+"""Entry points of the strategy contract tests, which run the checks in `synchronous.py` or `asynchronous.py`."""
 
 from anabranch.comm.base import Communicator
 from anabranch.strategies import Strategy
@@ -6,15 +6,37 @@ from anabranch.testing import asynchronous, synchronous
 
 
 def check_strategy(strategy: Strategy, comm: Communicator | None = None) -> None:
-    """Check that `strategy` keeps its contract, on simulated workers; and, with `comm`, on the ranks of another world.
+    """Test that `strategy` converges, is reproducible, resumes from checkpoints and detects divergence.
 
-    It takes some seconds. A field `rule` is replaced by rules that suit the tasks. One that has a `hosting`, of type
-    `Hosting`, lets workers go at their own pace, which is another contract; as a field it is replaced, too, so that the
-    parameters have been everywhere. With `comm` every rank calls it (`anabranch.mpi()`, under mpirun).
+    The checks run on simulated workers and take a few seconds. They replace a `rule` field with optimizer settings that
+    suit the test tasks. A strategy with a `hosting` attribute of type `Hosting` is tested as asynchronous. If `hosting`
+    is a field, each placement of the parameters is tested.
+
+    Args:
+        strategy: The strategy object to test.
+        comm: Communicator on which to run `check_world` as well, such as `anabranch.mpi()` under mpirun. Every rank
+            must then call this function.
 
     Raises:
-        BrokenContract: says what the strategy did, and what it should do.
-        CommunicationError: its ranks do not meet: says who waits for what.
+        BrokenContract: A check failed. The message says what the strategy did and how to fix it.
+        CommunicationError: The ranks' communication calls do not match. The message says what each rank waits for.
+
+    Example:
+        This strategy never synchronizes, so its workers end with different weights:
+
+        >>> import anabranch
+        >>> from anabranch.testing import BrokenContract, check_strategy
+        >>> class NeverSynchronize:
+        ...     def run(self, task, comm):
+        ...         optimizer = task.optimizer(anabranch.Rule("sgd", 0.05), task.objective.weights)
+        ...         for batches in task.epochs(comm):
+        ...             for batch in batches:
+        ...                 yield task.step(task.objective.descend(batch, optimizer), batch)
+        >>> try:
+        ...     check_strategy(NeverSynchronize())
+        ... except BrokenContract as error:
+        ...     print(str(error).split(" by up to")[0])
+        With 2 workers, the final weights of ranks 0 and 1 differ
     """
     if asynchronous.is_own_pace(strategy):
         for each in asynchronous.hosted(strategy):
@@ -28,13 +50,13 @@ def check_strategy(strategy: Strategy, comm: Communicator | None = None) -> None
 
 
 def check_world(strategy: Strategy, comm: Communicator) -> None:
-    """Check `strategy` on the ranks of `comm` alone. Collective.
+    """Test `strategy` on the ranks of `comm`, for example under MPI. Every rank must call this function.
 
-    In step they must end with the bits of as many simulated ones. At their own pace, with the parameters where the
-    strategy's `hosting` says, they must find the minimum of a quadratic and end with the same weights.
+    A synchronous strategy must give results that are bitwise identical to a simulated run. An asynchronous strategy,
+    with its own `hosting`, must find the minimum of a quadratic and end with the same weights on every rank.
 
     Raises:
-        BrokenContract: says what the strategy did, and what it should do.
-        UsageError: there are too few ranks for its servers.
+        BrokenContract: A check failed. The message says what the strategy did and how to fix it.
+        UsageError: There are too few ranks for the strategy's servers.
     """
     (asynchronous if asynchronous.is_own_pace(strategy) else synchronous).check_world(strategy, comm)

@@ -1,6 +1,6 @@
-"""Simulated runs in which ranks die, while every worker adds the sizes of its batches to weights that begin with zero.
+"""Simulated runs with rank failures, which test that a parameter server applies every update exactly once.
 
-So the weights of a shard say how many examples are in it.
+The weights start at zero and every worker adds its batch sizes to them, so each weight counts the examples applied.
 """
 
 import random
@@ -22,20 +22,20 @@ from anabranch.testing.tasks import FEATURES, Quadratic, TrafficJournal, make_sh
 from anabranch.types import Batch, Step
 
 BATCH, EXAMPLES, EPOCHS = 5, 30, 2
-LASTS = 14.0  # seconds that a run takes with the fewest workers
-NOTICED = 0.01  # seconds from a death until the others can know of it
+DURATION = 14.0  # duration in seconds of a run with the fewest workers
+DETECTION_DELAY = 0.01  # seconds from a failure until the other ranks can detect it
 
 
 @dataclass(frozen=True)
 class Schedule:
-    """A run, and who dies in it.
+    """The configuration of a simulated run, with the times at which ranks fail.
 
     Attributes:
-        hosting: where the parameters are.
-        workers: how many.
-        deaths: the seconds at which ranks die.
-        overlap: as of `Plan`.
-        quorum: likewise.
+        hosting: Placement of the shared parameters.
+        workers: Number of workers.
+        deaths: Failure time in seconds, by rank.
+        overlap: Whether fetches and pushes overlap with computation.
+        quorum: Fraction of the workers that must finish an epoch to end it, or None for no quorum.
     """
 
     hosting: Hosting
@@ -46,36 +46,36 @@ class Schedule:
 
     @classmethod
     def drawn(cls, seed: int) -> "Schedule":
-        """One in which as many servers may die as there are copies to spare, and fewer than half of the workers."""
-        chance = random.Random(seed)
-        servers, workers = chance.randint(2, 4), chance.randint(1, 4)
-        copies = chance.randint(2, servers)
-        placing: Placing = "hashed" if chance.random() < 0.5 else "contiguous"
-        doomed = chance.sample(range(servers), chance.randint(0, copies - 1))
-        doomed += chance.sample(range(servers, servers + workers), chance.randint(0, (workers - 1) // 2))
+        """Return a random schedule that fails fewer servers than there are copies, and under half of the workers."""
+        rng = random.Random(seed)
+        servers, workers = rng.randint(2, 4), rng.randint(1, 4)
+        copies = rng.randint(2, servers)
+        placing: Placing = "hashed" if rng.random() < 0.5 else "contiguous"
+        failing = rng.sample(range(servers), rng.randint(0, copies - 1))
+        failing += rng.sample(range(servers, servers + workers), rng.randint(0, (workers - 1) // 2))
         return cls(
-            Hosting("ranks", servers, placing, reassign=chance.random() < 0.5, copies=copies),
+            Hosting("ranks", servers, placing, reassign=rng.random() < 0.5, copies=copies),
             workers,
-            {rank: chance.uniform(0.5, LASTS) for rank in doomed},
-            overlap=chance.random() < 0.5,
-            quorum=chance.choice([None, None, 0.5, 1.0]),
+            {rank: rng.uniform(0.5, DURATION) for rank in failing},
+            overlap=rng.random() < 0.5,
+            quorum=rng.choice([None, None, 0.5, 1.0]),
         )
 
     def run(self) -> "Ending":
-        """Simulate it."""
+        """Simulate the run, and return its outcome."""
         return _Run(self).ending
 
 
 @dataclass
 class Ending:
-    """What a run came to.
+    """The outcome of a simulated run with rank failures.
 
     Attributes:
-        begun: examples that each rank has pushed, or begun to push.
-        acknowledged: those of them whose push was done.
-        weights: of the ranks that live.
-        errors: of their epochs.
-        traffic: as the first of them has reported it.
+        begun: Number of examples for which each rank started a push.
+        acknowledged: Number of examples for which each rank's push completed.
+        weights: Final weights of each surviving rank.
+        errors: Per-epoch errors of each surviving rank.
+        traffic: Push and fetch statistics, as reported by the first surviving rank.
     """
 
     begun: Counter[int] = field(default_factory=Counter)
@@ -85,56 +85,56 @@ class Ending:
     traffic: dict[str, Any] = field(default_factory=dict)
 
     def complaints(self) -> Iterator[str]:
-        """What is wrong: examples that count twice or not at all, or ranks that do not agree."""
+        """Yield a message for each inconsistency: examples that were lost or applied twice, or ranks that disagree."""
         first, *others = self.weights.values()
-        if not all(torch.equal(each, first) for each in others):
-            yield "the living have other weights"
+        if not all(torch.equal(weights, first) for weights in others):
+            yield "the surviving ranks have different weights"
         if len(set(map(tuple, self.errors.values()))) > 1 or len(self.errors[min(self.errors)]) != EPOCHS:
-            yield f"the living know of other epochs: {self.errors}"
+            yield f"the surviving ranks have inconsistent epochs: {self.errors}"
         least, most = self.acknowledged.total(), self.begun.total()
         if not least <= float(first.min()) <= float(first.max()) <= most:
             yield f"{least} examples were acknowledged and {most} pushed, but the weights have {first.tolist()}"
-        used = self.traffic["examples"]
-        if used["applied"] != first[0] or used["computed"] != used["applied"] + used["lost"]:
-            yield f"the account is {used}, and the first shard has {first[0]:g}"
+        counts = self.traffic["examples"]
+        if counts["applied"] != first[0] or counts["computed"] != counts["applied"] + counts["lost"]:
+            yield f"the example counts are {counts}, but the first shard has {first[0]:g}"
 
 
 class Links(ZeroCosts):
-    """A message takes a tenth of a step."""
+    """A cost model in which every message takes 0.1 seconds, about a tenth of a step."""
 
     def transfer(self, operation: str, size: int, source: int, to: int, now: float) -> Transfer:  # noqa: ARG002
-        """At once, to all."""
+        """Return a transfer that starts immediately and takes 0.1 seconds."""
         return Transfer(now, now + 0.1)
 
 
-class _Sizes(Quadratic):
-    """Its gradient is the size of the batch, and takes about a second: workers differ."""
+class _BatchSizeObjective(Quadratic):
+    """An objective whose gradient is the batch size. A step takes about a second, and longer on higher ranks."""
 
     def __init__(self, comm: SimulatedCommunicator) -> None:
         super().__init__()
         self._comm = comm
 
     def gradient(self, batch: Batch) -> tuple[float, Tensor]:
-        """[FEATURES]."""
+        """Advance the simulated clock, and return a loss of 1 and a gradient [FEATURES] filled with the batch size."""
         self._comm.elapse(1 + 0.07 * self._comm.rank)
         return 1.0, torch.full((FEATURES,), float(len(batch)))
 
 
 class _Run:
-    """One simulation of a schedule."""
+    """One simulated run of a failure schedule."""
 
     def __init__(self, schedule: Schedule) -> None:
         self._schedule, self.ending = schedule, Ending()
         size = schedule.hosting.servers + schedule.workers
         self._journals = [TrafficJournal() for _ in range(size)]
-        fates = {rank: Fate(at, at + NOTICED) for rank, at in schedule.deaths.items()}
-        SimulatedWorld(size, Links(), fates=fates).run(self._program)
+        failures = {rank: Fate(at, at + DETECTION_DELAY) for rank, at in schedule.deaths.items()}
+        SimulatedWorld(size, Links(), fates=failures).run(self._program)
         self.ending.traffic = self._journals[min(self.ending.weights)].traffic
 
     def _program(self, comm: SimulatedCommunicator) -> None:
         schedule, ending = self._schedule, self.ending
         part = make_shard(comm.rank - schedule.hosting.servers, schedule.workers, BATCH, EXAMPLES)
-        task = Task(_Sizes(comm), part, FixedEpochs(EPOCHS), monitor=self._journals[comm.rank])
+        task = Task(_BatchSizeObjective(comm), part, FixedEpochs(EPOCHS), monitor=self._journals[comm.rank])
         plan = Plan(schedule.hosting, Add(), Rule(), overlap=schedule.overlap, quorum=schedule.quorum)
 
         def work(_task: Task, replica: Replica) -> Iterator[Step]:

@@ -1,12 +1,12 @@
-"""The contract of strategies whose ranks go in step: what each of them must do, on every objective, in every world.
+"""Contract tests for synchronous strategies.
 
-    converges   on a quadratic, on 1, 2 and 5 workers
-    steps       ranks with more and with fewer examples make as many
-    repeats     under the same seed: the same bits
-    resumes     stopped at an epoch's end and resumed from what it keeps: the same bits as if it had never stopped
-    diverges    a step that is no number is an error, not a result
+    converges   It finds the minimum of a quadratic with 1, 2 and 5 workers.
+    steps       Ranks with different shard sizes take the same number of steps.
+    repeats     Runs with the same seed are bitwise identical.
+    resumes     A run that is stopped after an epoch and resumed is bitwise identical to an uninterrupted run.
+    diverges    A non-finite step raises an error.
 
-All ranks must end with the same weights and errors. Each breach is one sentence that says what to do.
+All ranks must end with the same weights and errors. Each failure message says how to fix the strategy.
 """
 
 from collections.abc import Callable
@@ -33,91 +33,100 @@ from anabranch.testing.tasks import (
     with_rule,
 )
 
-NEAR = 0.1  # to the minimum, after EPOCHS
-STOPPED = 3  # of its five epochs, when a run is stopped
+TOLERANCE = 0.1  # allowed distance from the minimum after EPOCHS
+STOP_EPOCH = 3  # the epoch, of five, after which a run is stopped
 RULE = Rule("sgd", learning_rate=0.1, momentum=0.5)
-SHORT = Rule("sgd", learning_rate=0.02, momentum=0.5)
+SMALL_STEP_RULE = Rule("sgd", learning_rate=0.02, momentum=0.5)
 RULES = (RULE, Rule("adam", 0.01), Rule("sgd", 0.1, 0.9, 0.5, 2, "cosine", 5))
 
 
 def check_converges(strategy: Strategy) -> None:
-    """The mean of the data is the minimum of the quadratic: it must be found."""
+    """Check that `strategy` finds the minimum of a quadratic, which is the mean of the data."""
     target = examples().features.mean(0)
     for workers in WORKERS:
-        for rule in (RULE, SHORT):  # steps as long as the rate, whatever the gradient, end as far from the minimum
-            # Replicas that are averaged once in all that time have a minimum each; the mean of those is that of all.
+        for rule in (
+            RULE,
+            SMALL_STEP_RULE,
+        ):  # Sign-based steps end about one learning rate from the minimum, so try a lower one.
+            # Replicas that are averaged only once reach their own minima, whose mean is the global minimum.
             outcomes = train(with_rule(strategy, rule), workers, stopping=FixedEpochs(EPOCHS))
             check_agree(outcomes, workers)
-            off = float((outcomes[0].weights - target).abs().max())
-            if off < NEAR:
+            distance = float((outcomes[0].weights - target).abs().max())
+            if distance < TOLERANCE:
                 break
         else:
             raise BrokenContract(
-                f"on {workers} workers it ends {off:.3g} from the minimum of a quadratic, after {EPOCHS} epochs at "
-                f"rate {rule.learning_rate}: every worker's gradient must count, once."
+                f"With {workers} workers, the strategy ended {distance:.3g} from the minimum of a quadratic after "
+                f"{EPOCHS} epochs at learning rate {rule.learning_rate}. Apply every worker's gradient exactly once."
             )
 
 
 def check_steps(strategy: Strategy) -> None:
-    """Shards of 9 and of 8 examples make as many steps."""
+    """Check that ranks with shards of 9 and of 8 examples take the same number of steps."""
     outcomes = train(with_rule(strategy, RULE), 7, classifier)
     check_agree(outcomes, 7)
     counts = [len(outcome.losses) for outcome in outcomes]
     if not counts[0] or len(set(counts)) > 1:
         raise BrokenContract(
-            f"its ranks yield {counts} steps in three epochs: yield task.step(loss, batch) once for each batch."
+            f"The ranks yielded {counts} steps in three epochs, but the counts must be equal and nonzero. Yield "
+            "task.step(loss, batch) once for each batch."
         )
 
 
 def check_repeats(strategy: Strategy) -> None:
-    """Twice the same run."""
+    """Check that two runs with the same seed are bitwise identical."""
     for objective in OBJECTIVES:
         first, second = (train(with_rule(strategy, RULE), 3, objective) for _ in range(2))
         if not all(same(a, b) for a, b in zip(first, second, strict=True)):
             raise BrokenContract(
-                "two runs under one seed end with different bits: draw from generators that the seed and the rank "
-                "determine (anabranch.seeding.generator), and keep nothing from one run to the next."
+                "Two runs with the same seed gave different results. Use generators that depend only on the seed and "
+                "the rank (anabranch.seeding.generator), and keep no state between runs."
             )
 
 
 def check_resumes(strategy: Strategy) -> None:
-    """Under every rule, on every objective."""
+    """Check that resuming is exact for every test optimizer and objective."""
     for rule in RULES if has_rule(strategy) else RULES[:1]:
         for objective in OBJECTIVES:
             check_resumes_on(with_rule(strategy, rule), objective)
 
 
 def check_resumes_on(strategy: Strategy, objective: Callable[[], Objective]) -> None:
-    """One rank alone is asked to stop; all stop, and go on as if nothing had been."""
+    """Check that a stop request on one rank stops all ranks, and that the resumed run matches an uninterrupted one."""
     stopping = FixedEpochs(5)
-    unbroken = train(strategy, 3, objective, stopping=stopping)
-    journals = [StoppingJournal(STOPPED if rank == 1 else 0) for rank in range(3)]
+    uninterrupted = train(strategy, 3, objective, stopping=stopping)
+    journals = [StoppingJournal(STOP_EPOCH if rank == 1 else 0) for rank in range(3)]
     try:
         train(strategy, 3, objective, stopping=stopping, journals=journals)
     except Interrupted:
         saved = [journal.saved for journal in journals]
     else:
-        raise BrokenContract("asked to stop it went on: take the batches from task.epochs(comm), which raises then.")
-    if [len(state.errors) for state in saved] != [STOPPED] * 3:
-        raise BrokenContract(f"asked to stop after epoch {STOPPED}, its ranks saved {[len(s.errors) for s in saved]}.")
+        raise BrokenContract(
+            "The strategy ignored a stop request. Take the batches from task.epochs(comm), which raises on a request."
+        )
+    if [len(state.errors) for state in saved] != [STOP_EPOCH] * 3:
+        raise BrokenContract(
+            f"After a stop request in epoch {STOP_EPOCH}, the ranks saved checkpoints at epochs "
+            f"{[len(s.errors) for s in saved]}. Every rank must save at epoch {STOP_EPOCH}."
+        )
     resumed = train(strategy, 3, objective, stopping=stopping, restored=saved)
-    for after, before in zip(resumed, unbroken, strict=True):
+    for after, before in zip(resumed, uninterrupted, strict=True):
         if not (same(after, before) and after.losses == before.losses[-len(after.losses) :]):
             raise BrokenContract(
-                "stopped and resumed it ends with other bits than unbroken: give every tensor that lives longer than "
-                "an epoch to task.keep(name, tensor), before the first batch, and make optimizers by task.optimizer."
+                "A resumed run differs from an uninterrupted one. Before the first batch, register every tensor that "
+                "outlives an epoch with task.keep(name, tensor), and create optimizers with task.optimizer."
             )
 
 
 def check_world(strategy: Strategy, comm: Communicator) -> None:
-    """The ranks of `comm` must end with the bits of as many simulated ones. Collective."""
+    """Check that training on the ranks of `comm` is bitwise identical to a simulated run. Collective."""
     for objective in OBJECTIVES:
-        here = train_on(comm, with_rule(strategy, RULE), objective)
-        there = train(with_rule(strategy, RULE), comm.size, objective)[comm.rank]
-        if not same(here, there):
+        actual = train_on(comm, with_rule(strategy, RULE), objective)
+        simulated = train(with_rule(strategy, RULE), comm.size, objective)[comm.rank]
+        if not same(actual, simulated):
             raise BrokenContract(
-                f"rank {comm.rank} of {comm.size} ends with other bits than simulated: use no state but the task's, "
-                "and add up by comm.allreduce, which adds in the order of the ranks."
+                f"The result on rank {comm.rank} of {comm.size} differs from a simulated run. Use no state outside the "
+                "task, and sum with comm.allreduce, which adds in rank order."
             )
 
 

@@ -1,4 +1,4 @@
-"""Small tasks on which strategies are tested, and the checks that both contracts share."""
+"""Small tasks for testing strategies, and the checks that the synchronous and asynchronous contract tests share."""
 
 import dataclasses
 from collections.abc import Callable, Sequence
@@ -17,89 +17,98 @@ from anabranch.models import RBM, mlp
 from anabranch.objectives import BackPropagation, ContrastiveDivergence, DenoisingAutoencoder, Objective
 from anabranch.optim import Rule
 from anabranch.seeding import derive_seed, generator
-from anabranch.strategies import EpochReport, FixedEpochs, Journal, Shard, Silent, Stopping, Strategy, Task, TaskState
+from anabranch.strategies import (
+    EpochReport,
+    FixedEpochs,
+    Journal,
+    NullJournal,
+    Shard,
+    Stopping,
+    Strategy,
+    Task,
+    TaskState,
+)
 from anabranch.types import Batch
 
 FEATURES, CLASSES = 6, 3
 
 
 class Quadratic(Objective):
-    """½|w - x|² averaged over the batch: the minimum lies at the mean of the data."""
+    """The objective ½|w - x|² averaged over the batch, whose minimum is the mean of the data."""
 
     def __init__(self) -> None:
         self._weights = torch.zeros(FEATURES)
 
     @property
     def weights(self) -> Tensor:
-        """[FEATURES]."""
+        """The weight vector [FEATURES]."""
         return self._weights
 
     def gradient(self, batch: Batch) -> tuple[float, Tensor]:
-        """Mean loss, and w - mean(x)."""
+        """Return the mean loss and its gradient, w - mean(x)."""
         difference = self.weights - batch.x
         return float(difference.square().sum(1).mean()) / 2, difference.mean(0)
 
     def start_epoch(self, seed: int) -> None:
-        """No noise."""
+        """Do nothing, because this objective uses no random numbers."""
 
 
 def quadratic() -> Objective:
-    """A convex objective without noise."""
+    """Return a deterministic convex objective."""
     return Quadratic()
 
 
 def rbm() -> Objective:
-    """Contrastive divergence."""
+    """Return a contrastive divergence objective for a small RBM."""
     return ContrastiveDivergence(RBM(FEATURES, 5, std=0.1, generator=generator(1)), weight_cost=0.01)
 
 
 def pcd() -> Objective:
-    """Contrastive divergence with a state of its own: persistent chains."""
+    """Return a persistent contrastive divergence objective, whose chains are state that checkpoints must save."""
     return ContrastiveDivergence(RBM(FEATURES, 5, std=0.1, generator=generator(1)), chains=4)
 
 
 def autoencoder() -> Objective:
-    """A denoising autoencoder."""
+    """Return the objective of a small denoising autoencoder."""
     return DenoisingAutoencoder(RBM(FEATURES, 5, std=0.1, generator=generator(1)), weight_cost=0.01)
 
 
 def classifier() -> Objective:
-    """Back-propagation."""
+    """Return the objective of a small MLP classifier."""
     return BackPropagation(mlp([FEATURES, 5, CLASSES], generator=generator(1)))
 
 
 def examples(n: int = 60) -> Examples:
-    """`n` random rows with random labels, always the same."""
-    chance = generator(9)
-    x = torch.rand(n, FEATURES, generator=chance)
-    return Examples(x, torch.randint(CLASSES, (n,), generator=chance))
+    """Return `n` random examples with random labels, from a fixed seed."""
+    rng = generator(9)
+    x = torch.rand(n, FEATURES, generator=rng)
+    return Examples(x, torch.randint(CLASSES, (n,), generator=rng))
 
 
 def make_shard(rank: int, size: int, batch_size: int = 5, n: int = 60, seed: int = 4) -> Shard:
-    """Of one worker; a rank below 0 serves."""
+    """Return the test data shard of worker `rank` of `size`. A negative rank is a server, and gets no examples."""
     members = shard(n, rank, size, seed) if rank >= 0 else torch.empty(0, dtype=torch.int64)
     return Shard(examples(n), members, n, max(rank, -1), size, batch_size, seed)
 
 
-class TrafficJournal(Silent):
-    """Keeps what a task reports of asynchronous work."""
+class TrafficJournal(NullJournal):
+    """A journal that stores the push and fetch statistics of an asynchronous task."""
 
     def __init__(self) -> None:
         self.traffic: dict[str, Any] = {}
 
     def on_traffic(self, traffic: dict[str, Any]) -> None:
-        """Keep it."""
         self.traffic = traffic
 
 
 @dataclass(frozen=True)
 class RankResult:
-    """What one rank has at the end.
+    """The result of training on one rank.
 
     Attributes:
-        weights: [P].
-        losses: of its updates, in order.
-        errors: of the epochs, as all ranks agreed on them.
+        weights: Final weights [P].
+        losses: Loss of each of the rank's updates, in order.
+        errors: Error of each epoch, aggregated over all ranks.
     """
 
     weights: Tensor
@@ -120,19 +129,19 @@ def train(
     servers: int = 0,
     costs: Costs | None = None,
 ) -> list[RankResult]:
-    """Train on so many simulated workers, which come after the servers; what each rank has in the end.
+    """Train a small task with `strategy` on simulated ranks, and return each rank's result, servers first.
 
     Args:
-        strategy: what is tried.
-        workers: how many.
-        objective: makes each rank's own.
-        stopping: after three epochs unless given.
-        batch_size: the most examples of a worker's batch.
-        n: examples, of all workers together.
-        journals: one a rank.
-        restored: where each rank goes on.
-        servers: ranks that serve.
-        costs: of communication.
+        strategy: The strategy to test.
+        workers: Number of workers.
+        objective: Function that creates each rank's objective.
+        stopping: Stopping criterion. Default: three epochs.
+        batch_size: Maximum number of examples in a worker's batch.
+        n: Number of examples over all workers.
+        journals: One journal for each rank.
+        restored: State from which each rank resumes.
+        servers: Number of server ranks.
+        costs: Cost model for communication.
     """
 
     def program(comm: Communicator) -> RankResult:
@@ -159,7 +168,7 @@ def train_on(
     journal: Journal | None = None,
     restored: TaskState | None = None,
 ) -> RankResult:
-    """As one rank of `comm`, whatever world that is of."""
+    """Train a small task with `strategy` as one rank of `comm`, on any backend, and return this rank's result."""
     part = make_shard(comm.rank, comm.size) if part is None else part
     task = Task(
         objective(),
@@ -173,76 +182,78 @@ def train_on(
     return RankResult(task.objective.weights.clone(), losses, task.errors)
 
 
-# What the contracts of both kinds of strategies share: a breach, a strategy with another rule, ranks that agree.
-
-
 WORKERS = (1, 2, 5)
-EPOCHS = 40  # until the minimum of the quadratic must be found
+EPOCHS = 40  # the minimum of the quadratic must be found within this many epochs
 SIGNAL = 2
 OBJECTIVES = (quadratic, pcd, classifier)
 
 
 class BrokenContract(AnabranchError, AssertionError):
-    """A strategy does not do what every strategy must."""
+    """The error raised when a strategy fails a check of `check_strategy` or `check_world`."""
 
 
 class StoppingJournal(TrafficJournal):
-    """Asks to stop in or after so many epochs (0: never), and keeps the checkpoint."""
+    """A journal that requests a stop in epoch `stop_after` (never if 0), and keeps the checkpoint in memory."""
 
     def __init__(self, stop_after: int) -> None:
         super().__init__()
         self.stop_after, self.saved, self.reports = stop_after, TaskState(), 0
 
     def on_epoch(self, report: EpochReport) -> None:  # noqa: ARG002
-        """Count it."""
         self.reports += 1
 
     def stop_signal(self) -> int:
-        """From the end of that epoch on."""
+        """Return a signal number once epoch `stop_after` is running, and 0 before."""
         return SIGNAL if self.stop_after and self.reports + 1 >= self.stop_after else 0
 
     def save(self, state: TaskState, comm: Communicator) -> None:  # noqa: ARG002
-        """Keep a copy."""
+        """Store a copy of `state` in `saved`."""
         tensors = {name: tensor.clone() for name, tensor in state.tensors.items()}
         self.saved = TaskState(state.errors, state.steps, tensors)
 
 
 def has_rule(strategy: object) -> bool:
-    """Whether the learning rate is ours to choose: of another class than a dataclass it is not."""
+    """Return whether `strategy` is a dataclass with a `rule` field, so that tests can replace its optimizer."""
     return dataclasses.is_dataclass(strategy) and any(field.name == "rule" for field in dataclasses.fields(strategy))
 
 
 def with_rule(strategy: Strategy, rule: Rule) -> Strategy:
-    """`strategy` with that rule, if it has one."""
-    changed: Any = strategy
-    return dataclasses.replace(changed, rule=rule) if has_rule(strategy) else strategy
+    """Return a copy of `strategy` with the optimizer settings `rule`, or `strategy` itself if it has no such field."""
+    instance: Any = strategy
+    return dataclasses.replace(instance, rule=rule) if has_rule(strategy) else strategy
 
 
 def check_agree(outcomes: Sequence[RankResult], workers: int) -> None:
-    """All ranks end with the same weights and errors."""
+    """Check that all ranks ended with the same weights and errors."""
     first = outcomes[0]
     for rank, outcome in enumerate(outcomes):
         if not torch.equal(outcome.weights, first.weights):
-            off = float((outcome.weights - first.weights).abs().max())
+            difference = float((outcome.weights - first.weights).abs().max())
             raise BrokenContract(
-                f"on {workers} workers ranks 0 and {rank} end with weights that differ by up to {off:.3g}: "
-                "end with the same weights on every rank (comm.allreduce(w, op='mean'))."
+                f"With {workers} workers, the final weights of ranks 0 and {rank} differ by up to {difference:.3g}. "
+                "End with the same weights on every rank, for example with comm.allreduce(w, op='mean')."
             )
         if outcome.errors != first.errors:
-            raise BrokenContract(f"on {workers} workers ranks 0 and {rank} end with different task.errors.")
+            raise BrokenContract(
+                f"With {workers} workers, ranks 0 and {rank} ended with different task.errors. All ranks must record "
+                "the same error for each epoch."
+            )
 
 
 def check_diverges(strategy: Strategy, servers: int = 0) -> None:
-    """A rate of 1e30 must not pass unnoticed."""
+    """Check that training at a learning rate of 1e30 raises `DivergedError`."""
     if not has_rule(strategy):
         return
     try:
         train(with_rule(strategy, Rule("sgd", 1e30)), 2, stopping=FixedEpochs(30), servers=servers)
     except DivergedError:
         return
-    raise BrokenContract("at a learning rate of 1e30 it ends as if well: report every loss by task.step(loss, batch).")
+    raise BrokenContract(
+        "The strategy did not detect divergence at a learning rate of 1e30. Report every loss with "
+        "task.step(loss, batch)."
+    )
 
 
-def same(one: RankResult, other: RankResult) -> bool:
-    """Bit for bit."""
-    return torch.equal(one.weights, other.weights) and one.errors == other.errors
+def same(result: RankResult, other: RankResult) -> bool:
+    """Return whether two results have bitwise identical weights and errors."""
+    return torch.equal(result.weights, other.weights) and result.errors == other.errors
