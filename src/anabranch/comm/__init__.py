@@ -1,12 +1,25 @@
 """Communicators (simulated, MPI, torch.distributed) and compression.
 
-`MpiCommunicator` is found here too, but only looking it up loads mpi4py and starts MPI.
+`MpiCommunicator` is imported lazily, because importing it loads mpi4py and initializes MPI.
 """
 
 from typing import TYPE_CHECKING, Any
 
 from anabranch.comm.base import Communicator, Feature, Json, Op, Window
-from anabranch.comm.costs import Account, Costs, Fate, Ledger, Links, Price, RankDied, Span, Transfer, ZeroCosts
+from anabranch.comm.costs import (
+    Account,
+    CollectiveCost,
+    Costs,
+    Fate,  # deprecated
+    Ledger,
+    Links,
+    Price,  # deprecated
+    RankDied,
+    ScheduledFailure,
+    Span,
+    Transfer,
+    ZeroCosts,
+)
 from anabranch.comm.simulated import SimulatedCommunicator, SimulatedWorld
 from anabranch.comm.wrappers import Counting
 
@@ -15,18 +28,20 @@ if TYPE_CHECKING:
 
 __all__ = [
     "Account",
+    "CollectiveCost",
     "Communicator",
     "Costs",
     "Counting",
-    "Fate",
+    "Fate",  # deprecated
     "Feature",
     "Json",
     "Ledger",
     "Links",
     "MpiCommunicator",
     "Op",
-    "Price",
+    "Price",  # deprecated
     "RankDied",
+    "ScheduledFailure",
     "SimulatedCommunicator",
     "SimulatedWorld",
     "Span",

@@ -1,10 +1,21 @@
 """The communicator protocol, its optional features, and simple requests.
 
-Every operation works on a contiguous CPU tensor, without a copy where the transport allows. Collective operations are
-called by all ranks in the same order. All reductions add in rank order, `((x0 + x1) + x2) + …`, in every world: that is
-why a synchronous strategy gives the same bits simulated and on MPI (docs/decisions.md).
+Every operation works on a contiguous CPU tensor, without a copy where the transport allows. All ranks must call
+collective operations in the same order. Every backend reduces in rank order, `((x0 + x1) + x2) + …`, so a synchronous
+strategy gives bitwise identical results in simulation and on MPI (docs/decisions.md).
 
-Not here: optimizers, averaging policy, staleness, metrics, launching, a global 'current' communicator.
+A communicator may also have the optional members below. If a member is missing or None, the default applies.
+
+    member          meaning                                              default
+    time_spent      function that returns this rank's `TimeSpent`        unknown
+    untimed         the same ranks, for traffic outside the algorithm    the communicator itself
+    virtual_time    the `VirtualTime` that work is charged to            time is real
+    reads_gpus      whether messages and collectives accept GPU tensors  False
+    over_parts      function that sums over a replica's model shards     every rank holds a full model
+    split_by_node   function that groups the ranks that share memory     all ranks, or only this rank
+
+Access them through the functions in this module, which apply the defaults. A wrapper should forward these members.
+`spent`, `offstage` and `of_node` are deprecated names of `time_spent`, `untimed` and `split_by_node`.
 """
 
 import enum
@@ -23,7 +34,7 @@ Json = None | bool | int | float | str | list["Json"] | dict[str, "Json"]
 
 
 class Feature(enum.Enum):
-    """What a communicator may or may not provide."""
+    """An optional capability of a communicator, listed in `Communicator.provides`."""
 
     WINDOW = "one-sided windows that progress while their owner computes"
     ANY_SOURCE = "recv from whoever sends first"
@@ -32,27 +43,30 @@ class Feature(enum.Enum):
 
 
 class Request(Protocol):
-    """An operation that this rank has started. Its tensors belong to it until it is done."""
+    """A handle for a non-blocking operation. Do not touch the operation's tensors until it has completed."""
 
     def done(self) -> bool:
-        """Whether it has ended; never waits. What it raises is what the operation would have raised.
+        """Return whether the operation has completed, without blocking. Raise its error if it failed.
 
-        In an MPI world asking is also what lets it get on.
+        With MPI, polling also drives the operation's progress.
         """
         ...
 
     def wait(self) -> None:
-        """Return when it has ended."""
+        """Block until the operation has completed."""
         ...
 
 
 @runtime_checkable
 class Window(Protocol):
-    """Memory of every rank that all ranks reach one-sided. Element-wise atomic; complete when the call returns."""
+    """A buffer on each rank that all ranks can access with one-sided operations (MPI remote memory access).
+
+    Operations are atomic per element. Except for the `start_*` methods, they have completed when the call returns.
+    """
 
     @property
     def local(self) -> Tensor:
-        """This rank's exposed memory, [n]. Read or write it directly only where no other rank may be writing."""
+        """The local buffer of this rank, [n]. Access it directly only while no other rank can be writing to it."""
         ...
 
     def get(self, owner: int, out: Tensor, start: int = 0) -> None:
@@ -60,33 +74,41 @@ class Window(Protocol):
         ...
 
     def put(self, owner: int, x: Tensor, start: int = 0) -> None:
-        """Overwrite `owner`'s elements from `start` on with `x`."""
+        """Overwrite `owner`'s elements `[start : start + len(x)]` with `x`."""
         ...
 
     def accumulate(self, owner: int, x: Tensor, start: int = 0) -> None:
-        """Add `x` to `owner`'s elements from `start` on; concurrent additions are all kept."""
+        """Add `x` to `owner`'s elements `[start : start + len(x)]`. Concurrent additions are never lost."""
         ...
 
     def get_accumulate(self, owner: int, x: Tensor, out: Tensor, start: int = 0) -> None:
-        """As `accumulate`, with the elements as they were before in `out`: no other addition comes between."""
+        """Add `x` to `owner`'s elements at offset `start`, and atomically fetch their previous values into `out`."""
         ...
 
     def start_get(self, owner: int, out: Tensor, start: int = 0) -> Request:
-        """As `get`, which goes on while this rank computes."""
+        """Start a non-blocking copy of `owner`'s elements at offset `start` into `out`."""
         ...
 
     def start_accumulate(self, owner: int, x: Tensor, start: int = 0) -> Request:
-        """As `accumulate`, which goes on while this rank computes."""
+        """Start a non-blocking addition of `x` to `owner`'s elements at offset `start`."""
         ...
 
     def fetch_add(self, owner: int, index: int, by: int) -> int:
-        """Add `by` to one element of an int64 window, atomically, and return the value before."""
+        """Atomically add `by` to one element of an int64 window, and return the previous value."""
         ...
 
 
 @runtime_checkable
 class Communicator(Protocol):
-    """A group of ranks, as one of them sees it. It may be able to do more: see `anabranch.comm.base`."""
+    """One rank's handle on a group of ranks, with collective, point-to-point and one-sided operations.
+
+    See `anabranch.comm.base` for the optional members.
+
+    Attributes:
+        rank: Index of this rank in the group.
+        size: Number of ranks in the group.
+        provides: Optional capabilities that this communicator supports.
+    """
 
     rank: int
     size: int
@@ -101,199 +123,216 @@ class Communicator(Protocol):
         ...
 
     def broadcast(self, x: Tensor, root: int) -> None:
-        """Overwrite `x` on every rank with `root`'s."""
+        """Overwrite `x` on every rank with the value on rank `root`."""
         ...
 
     def send(self, x: Tensor, to: int, tag: int = 0) -> None:
-        """Send `x`. Returns when `x` may be reused; may wait until the receiver takes it."""
+        """Send `x` to rank `to`, and return once `x` can be reused. This may block until the message is received."""
         ...
 
     def recv(self, out: Tensor, source: int | None = None, tag: int = 0, timeout: float | None = None) -> int:
-        """Receive into `out` from `source` (None: whoever comes first) and return the source.
+        """Receive a message from `source` (None: any rank) into `out`, and return the sender's rank.
 
-        `timeout` is in seconds of this world's clock.
+        `timeout` is in seconds, as measured by `clock`.
 
         Raises:
-            ReceiveTimeout: nothing came in time.
-            CommunicationError: the message's element count or dtype is not that of `out`.
+            ReceiveTimeout: If no message arrives in time.
+            CommunicationError: If the message and `out` differ in element count or dtype.
         """
         ...
 
     def isend(self, x: Tensor, to: int, tag: int = 0) -> Request:
-        """As `send`, which goes on while this rank computes. It is done when `x` may be written again."""
+        """Start a non-blocking send of `x` to rank `to`. The request completes once `x` can be reused."""
         ...
 
     def irecv(self, out: Tensor, source: int, tag: int = 0) -> Request:
-        """As `recv` from `source`, which goes on while this rank computes.
+        """Start a non-blocking receive from `source` into `out`.
 
-        Messages from one source with one tag go to receives in the order in which these were started.
+        Messages with the same source and tag are matched to receives in the order in which the receives were started.
         """
         ...
 
     def shared(self, local: Tensor) -> AbstractContextManager[Tensor]:
-        """Memory [n] that all ranks read and write as their own, without any order or atomicity.
+        """Open a shared tensor [n] that all ranks read and write directly, with no ordering or atomicity guarantees.
 
-        It starts with rank 0's `local` [n], which gives the others its size and dtype. Collective to open and to close.
+        It is initialized from rank 0's `local` [n]. On the other ranks, `local` only gives the size and dtype. Opening
+        and closing are collective.
         """
         ...
 
     def window(self, local: Tensor) -> AbstractContextManager[Window]:
-        """Open a window that starts with the contents of `local` [n] on each rank. Collective to open and to close.
+        """Open a window for one-sided access, initialized from each rank's `local` [n].
 
-        The window's memory is its own (an MPI library progresses passively only on memory that it allocated): read it
-        through `Window.local`.
+        Opening and closing are collective. The window has its own buffer, `Window.local`, because MPI libraries make
+        passive progress only on memory that they allocated.
         """
         ...
 
     def barrier(self) -> None:
-        """Wait until all ranks have come here."""
+        """Block until all ranks have called `barrier`."""
         ...
 
     def split(self, color: int | None, key: int = 0) -> "Communicator | None":
-        """Part the ranks by `color`, ordered by (`key`, rank). A rank that gives None gets None. Collective."""
+        """Return a communicator of the ranks that pass the same `color`, ordered by (`key`, rank). Collective.
+
+        A rank that passes None joins no group and gets None.
+        """
         ...
 
     def alone(self) -> "Communicator":
-        """A communicator of this rank only, for what it does without the others. Not collective."""
+        """Return a communicator that contains only this rank, like `MPI_COMM_SELF`. Not collective."""
         ...
 
     def failed(self) -> frozenset[int]:
-        """Ranks of this communicator that are known to be dead. Any operation may raise `PeerLost`."""
+        """Return the ranks that are known to have failed. After a failure, any operation may raise `PeerLost`."""
         ...
 
     def shrink(self) -> "Communicator":
-        """A communicator of the survivors, in the old order. Collective among them.
+        """Return a communicator of the surviving ranks, in their previous order. Collective among the survivors.
 
         Raises:
-            Unsupported: this world cannot go on after a death.
+            Unsupported: If the backend cannot continue after a rank has failed.
         """
         ...
 
     def gather(self, record: Json, root: int = 0) -> list[Json] | None:
-        """Every rank's JSON-able `record`, in rank order, at `root`; None elsewhere."""
+        """Return every rank's JSON-serializable `record` in rank order on `root`, and None on the other ranks."""
         ...
 
     def clock(self) -> float:
-        """Seconds since this world began: wall-clock seconds on MPI, virtual seconds when simulated."""
+        """Return the seconds since the backend started: wall-clock time, or virtual time in a simulation."""
         ...
 
 
-# What a communicator may do beyond its protocol. Nobody has to: where a member is missing or None, the default holds.
-#
-#     spent           what this rank's time has gone to           unknown
-#     offstage        the same ranks, beside the algorithm        the communicator itself
-#     virtual_time    a clock that work is charged to             the world's time is real
-#     reads_gpus      messages and collectives on GPU memory      it knows the CPU's alone
-#     over_parts      sums over all parts of a replica's vectors  every rank has all of its vectors
-#     of_node         the ranks that share memory with this one   all of them, or this one alone
-#
-# Ask by the functions below, which know the defaults; a communicator that wraps another one hands on what that can do.
-
-
 class Spent(NamedTuple):
-    """What one rank's seconds have gone to since its world began, by the world's clock."""
+    """The seconds that one rank has spent working and waiting since the backend started, by the backend's clock."""
 
     working: float
     waiting: float | None
-    """For others, and for bytes; None where a world cannot tell."""
+    """Seconds spent waiting for other ranks and for transfers, or None if the backend cannot measure them."""
 
 
 class VirtualTime(Protocol):
-    """One rank's place in a world that computes its time. The ranks of such a world take turns in one process."""
+    """One rank's access to the virtual clock of a simulation, in which all ranks take turns in one process."""
 
     @property
     def world_rank(self) -> int:
-        """This rank among all of the world."""
+        """The global index of this rank among all simulated ranks."""
         ...
 
     @property
     def members(self) -> tuple[int, ...]:
-        """All ranks of the communicator, among all of the world."""
+        """The global indices of the communicator's ranks."""
         ...
 
     def clock(self) -> float:
-        """Virtual seconds since the world began."""
+        """Return the virtual seconds since the simulation started."""
         ...
 
     @property
     def free_messages(self) -> bool:
-        """Whether communication takes no time."""
+        """Whether communication takes no virtual time."""
         ...
 
     def elapse(self, seconds: float, name: str = "computing") -> None:
-        """Charge `seconds` of work, so named, to this rank's clock."""
+        """Advance this rank's clock by `seconds` of work, recorded under `name`."""
         ...
 
     def accounts(self) -> list[Account]:
-        """Of all ranks of the world, in their order."""
+        """Return the time breakdown of every simulated rank, in rank order."""
         ...
 
 
+def _get_optional_member(comm: Communicator, name: str, deprecated_name: str) -> object:
+    """Return the optional member of `comm` under its current or its deprecated name, or None if it has neither.
+
+    The deprecated name has priority, so that an override of it in a user's subclass or wrapper is called. The exception
+    is a class that defines only the current name: its `__getattr__` might forward the other name past it.
+    """
+    if hasattr(type(comm), name) and not hasattr(type(comm), deprecated_name):
+        return getattr(comm, name, None)
+    try:
+        return getattr(comm, deprecated_name)
+    except AttributeError:
+        return getattr(comm, name, None)
+
+
 def time_spent(comm: Communicator) -> Callable[[], Spent] | None:
-    """Tells what this rank's time has gone to so far, in all communicators of the family; None: nobody knows."""
-    return cast(Callable[[], Spent] | None, getattr(comm, "spent", None))
+    """Return a function that reports this rank's working and waiting time, or None if `comm` does not measure it.
+
+    The totals include all communicators that are related to `comm`, for example through `split`.
+    """
+    member = _get_optional_member(comm, "time_spent", deprecated_name="spent")
+    return cast(Callable[[], Spent] | None, member)
 
 
 def offstage(comm: Communicator) -> Communicator:
-    """The same ranks, for checkpoints, measurements, the report: messages that are not the algorithm's take no time."""
-    return cast(Communicator | None, getattr(comm, "offstage", None)) or comm
+    """Return a communicator of the same ranks whose messages take no virtual time.
+
+    Use it for traffic that is not part of the algorithm, such as checkpoints, metrics and reports.
+    """
+    member = _get_optional_member(comm, "untimed", deprecated_name="offstage")
+    return cast(Communicator | None, member) or comm
 
 
 def virtual_time(comm: Communicator) -> VirtualTime | None:
-    """This rank's virtual time; None where time is real."""
+    """Return this rank's virtual clock, or None if `comm` runs in real time."""
     return cast(VirtualTime | None, getattr(comm, "virtual_time", None))
 
 
 def die(comm: Communicator) -> NoReturn:
-    """End this rank as if it had been killed; the others meet `PeerLost`."""
+    """Kill this rank, with SIGKILL or its simulated equivalent. The other ranks get `PeerLost`."""
     if virtual_time(comm) is None:
         os.kill(os.getpid(), signal.SIGKILL)
     raise RankDied
 
 
 def over_parts(comm: Communicator, sums: Tensor) -> Tensor:
-    """What `sums` over the elements of this rank's vectors are over those of the whole replica's."""
+    """Add up this rank's partial `sums` over all model shards of its replica.
+
+    Without model parallelism, `sums` is returned unchanged.
+    """
     add = cast(Callable[[Tensor], Tensor] | None, getattr(comm, "over_parts", None))
     return sums if add is None else add(sums)
 
 
 def reads_gpus(comm: Communicator) -> bool:
-    """Whether messages and collective operations take tensors on a GPU, as those of a CUDA-aware MPI do."""
+    """Return whether `comm` accepts GPU tensors in messages and collectives, as a CUDA-aware MPI does."""
     return bool(getattr(comm, "reads_gpus", False))
 
 
 def of_node(comm: Communicator) -> Communicator:
-    """Those ranks that can share memory with this one, in their order. Collective."""
-    part = cast(Callable[[], Communicator] | None, getattr(comm, "of_node", None))
-    if part is not None:
-        return part()
+    """Return a communicator of the ranks that can share memory with this rank, in rank order. Collective."""
+    member = _get_optional_member(comm, "split_by_node", deprecated_name="of_node")
+    if member is not None:
+        return cast(Callable[[], Communicator], member)()
     return comm if Feature.SHARED in comm.provides else comm.alone()
 
 
 class Done:
-    """An operation that was over when its start returned."""
+    """A request for an operation that completed immediately."""
 
     def done(self) -> bool:
-        """Always."""
+        """Return True."""
         return True
 
     def wait(self) -> None:
-        """Return at once."""
+        """Return immediately."""
 
 
 class Every:
-    """Several requests as one: done when all are."""
+    """A request that completes when all of the given requests have completed."""
 
     def __init__(self, requests: Iterable[Request]) -> None:
-        self._left = list(requests)
+        self._pending = list(requests)
 
     def done(self) -> bool:
-        """Whether all have ended."""
-        self._left = [request for request in self._left if not request.done()]
-        return not self._left
+        """Return whether all requests have completed, without blocking."""
+        self._pending = [request for request in self._pending if not request.done()]
+        return not self._pending
 
     def wait(self) -> None:
-        """Return when all have ended."""
-        while self._left:
-            self._left[0].wait()
-            del self._left[0]
+        """Block until all requests have completed."""
+        while self._pending:
+            self._pending[0].wait()
+            del self._pending[0]

@@ -6,90 +6,104 @@ from dataclasses import dataclass
 from typing import Literal, NamedTuple, Protocol, get_args
 
 
-class Price(NamedTuple):
-    """Of one collective operation: seconds from when the last rank has come, bytes that a rank sends, and how."""
+class CollectiveCost(NamedTuple):
+    """The simulated cost of one collective operation.
+
+    Attributes:
+        seconds: Duration, counted from the arrival of the last rank.
+        sent: Bytes sent per rank.
+        algorithm: Name of the collective algorithm that was modeled.
+    """
 
     seconds: float
     sent: float = 0.0
     algorithm: str = ""
 
 
+Price = CollectiveCost  # deprecated
+
+
 class Transfer(NamedTuple):
-    """When a message, or a window's operation, is under way: from `begin` (queued before) to `end`, in seconds."""
+    """The interval, in virtual seconds, in which a message or window operation is in flight, excluding queuing."""
 
     begin: float
     end: float
 
 
 class Links(Protocol):
-    """The links of one world while it runs. They may remember until when they are busy."""
+    """The network of one running simulation. Implementations may track how long each link is busy."""
 
-    def collective(self, operation: str, size: int, ranks: Sequence[int], now: float) -> Price:
-        """The price of `operation`, a communicator's method, on `size` bytes a rank.
+    def collective(self, operation: str, size: int, ranks: Sequence[int], now: float) -> CollectiveCost:
+        """Return the cost of a collective with `size` bytes per rank.
 
-        `ranks` are all members, as world ranks; the last of them came at `now`, in seconds.
+        `operation` is the name of the communicator's method, `ranks` are the global ranks that take part, and `now` is
+        the time in seconds at which the last of them arrived.
         """
         ...
 
     def transfer(self, operation: str, size: int, source: int, to: int, now: float) -> Transfer:
-        """Carry `size` bytes for `operation`, "send" or a window's method, as of `now`. Calls come in order of time.
+        """Schedule a transfer of `size` bytes that is requested at time `now`, and return when it begins and ends.
 
-        `source` and `to` are world ranks: of a message, or the caller and the owner of a window's memory.
+        `operation` is "send" or the name of a window method. `source` and `to` are global ranks: the sender and the
+        receiver of a message, or the caller and the owner of a window. Calls are made in chronological order.
         """
         ...
 
     def same_node(self, one: int, other: int) -> bool:
-        """Whether these world ranks reach each other's memory by themselves, without a network."""
+        """Return whether two global ranks are on the same node, and so can access each other's memory directly."""
         ...
 
 
 class Costs(Protocol):
-    """The price list of a simulated world."""
+    """The communication cost model of a simulation."""
 
     def links(self) -> Links:
-        """Idle links, for a world that begins."""
+        """Return an idle network for a new simulation."""
         ...
 
 
 class ZeroCosts:
-    """Communication takes no time."""
+    """A cost model in which communication takes no time."""
 
     def links(self) -> Links:
-        """There is nothing to remember."""
+        """Return this object, which has no state and also serves as the network."""
         return self
 
-    def collective(self, operation: str, size: int, ranks: Sequence[int], now: float) -> Price:  # noqa: ARG002
-        """0 seconds."""
-        return Price(0.0)
+    def collective(self, operation: str, size: int, ranks: Sequence[int], now: float) -> CollectiveCost:  # noqa: ARG002
+        """Return a cost of zero seconds."""
+        return CollectiveCost(0.0)
 
     def transfer(self, operation: str, size: int, source: int, to: int, now: float) -> Transfer:  # noqa: ARG002
-        """0 seconds."""
+        """Return a transfer that begins and ends at `now`."""
         return Transfer(now, now)
 
     def same_node(self, one: int, other: int) -> bool:  # noqa: ARG002
-        """There is one node."""
+        """Return True, because this model places all ranks on one node."""
         return True
 
 
 class RankDied(BaseException):
-    """Raised inside a simulated rank's program, this kills that rank alone: the others meet `PeerLost`.
+    """An exception that kills only the simulated rank that raises it. The other ranks get `PeerLost`.
 
-    It stands for SIGKILL, so it is no `Exception`: a strategy's own `except Exception` must not survive it.
+    It models SIGKILL, so it does not derive from `Exception`: a strategy's `except Exception` must not catch it.
     """
 
 
 @dataclass(frozen=True)
-class Fate:
-    """When a rank's process stops for ever, by dying or hanging, and when the others can know of it, in seconds.
+class ScheduledFailure:
+    """A crash or hang of a simulated rank at a fixed virtual time.
 
-    Until `noticed` they wait for it in vain; then they meet `PeerLost`. Infinity: never.
+    Attributes:
+        stops: Time in seconds at which the rank stops permanently. Default: never.
+        noticed: Time in seconds at which the other ranks detect the failure and get `PeerLost`. Until then, they keep
+            waiting for the rank. Default: never.
     """
 
     stops: float = math.inf
     noticed: float = math.inf
 
 
-# What the ranks of a simulated world spend their virtual time on: sums, and on request every span of it.
+Fate = ScheduledFailure  # deprecated
 
 
 Kind = Literal["computing", "waiting", "communicating"]
@@ -97,7 +111,7 @@ KINDS: tuple[Kind, ...] = get_args(Kind)
 
 
 class Span(NamedTuple):
-    """What a rank did from `begin` to `end`, in seconds: the operation `name`, so many `times` in a row."""
+    """An interval of one rank's timeline, in virtual seconds, that covers `times` consecutive `name` operations."""
 
     rank: int
     kind: Kind
@@ -108,7 +122,7 @@ class Span(NamedTuple):
 
 
 class Account(NamedTuple):
-    """One rank's virtual time, in seconds, and the bytes that it has sent."""
+    """One rank's virtual clock, its breakdown into computing, waiting and communicating seconds, and the bytes sent."""
 
     clock: float = 0.0
     computing: float = 0.0
@@ -118,16 +132,18 @@ class Account(NamedTuple):
 
 
 class Ledger:
-    """The books of a world of `size` ranks.
+    """A record of how each simulated rank spends its virtual time: totals, and optionally a timeline of spans.
 
     Args:
-        size: number of ranks.
-        spans: the most spans to keep; 0 keeps the sums alone. Neighbours that are alike become one span.
-        start: where each rank stood when an earlier run of the same world was broken off.
+        size: Number of ranks.
+        spans: Maximum number of spans to record. With 0, only totals are recorded. Adjacent spans of the same
+            operation are merged.
+        start: Each rank's totals from an interrupted simulation that is being resumed.
 
     Attributes:
-        spans: in the order in which they ended; complete unless `cut`.
-        cut: the time before which all spans began that were kept, for there were too many; infinite where all were.
+        spans: Recorded spans, in the order in which they ended.
+        cut: Time at which the span limit was reached. Spans that begin from then on are dropped. Infinite if the
+            timeline is complete.
     """
 
     def __init__(self, size: int, spans: int = 0, start: Sequence[Account] = ()) -> None:
@@ -141,46 +157,46 @@ class Ledger:
         self._clocks = [account.clock for account in start] or [0.0] * size
 
     def span(self, rank: int, kind: Kind, name: str, begin: float, end: float) -> None:
-        """Rank `rank` has done this; no time at all is not worth a line."""
+        """Record that `rank` spent the time from `begin` to `end` on operation `name`. Empty intervals are ignored."""
         end = min(end, self._ends[rank])
         if end <= begin:
             return
         self._sums[kind][rank] += end - begin
         self._clocks[rank] = end
         if self._most and begin < self.cut:
-            self._keep(Span(rank, kind, name, begin, end))
+            self._record_span(Span(rank, kind, name, begin, end))
 
     def sent(self, rank: int, size: float) -> None:
-        """Rank `rank` has sent `size` bytes."""
+        """Add `size` bytes to the total that `rank` has sent."""
         self._sent[rank] += size
 
     def stop(self, rank: int, at: float) -> None:
-        """The process of `rank` does nothing more from `at` on."""
+        """Mark `rank` as stopped at time `at`, so that none of its later time is recorded."""
         self._ends[rank] = at
 
     def accounts(self) -> list[Account]:
-        """Of every rank, in their order."""
+        """Return the time breakdown of every rank, in rank order."""
         sums = [self._sums[kind] for kind in KINDS]
         return [Account(*row) for row in zip(self._clocks, *sums, self._sent, strict=True)]
 
     def account(self, rank: int) -> Account:
-        """Of one rank."""
+        """Return the time breakdown of `rank`."""
         computing, waiting, communicating = (self._sums[kind][rank] for kind in KINDS)
         return Account(self._clocks[rank], computing, waiting, communicating, self._sent[rank])
 
     def close(self) -> None:
-        """Put the spans that might still have grown to the others. No more may follow."""
-        left = sorted((span for span in self._open if span), key=lambda span: (span.end, span.rank))
-        self.spans += left
+        """Append each rank's last, still open span to `spans`. No spans may be recorded afterwards."""
+        remaining = sorted((span for span in self._open if span), key=lambda span: (span.end, span.rank))
+        self.spans += remaining
         self._open = [None] * len(self._open)
 
-    def _keep(self, span: Span) -> None:
-        before = self._open[span.rank]
-        if before and before.kind == span.kind and before.name == span.name and before.end == span.begin:
-            self._open[span.rank] = before._replace(end=span.end, times=before.times + 1)
+    def _record_span(self, span: Span) -> None:
+        previous = self._open[span.rank]
+        if previous and previous.kind == span.kind and previous.name == span.name and previous.end == span.begin:
+            self._open[span.rank] = previous._replace(end=span.end, times=previous.times + 1)
             return
-        if before:
-            self.spans.append(before)
+        if previous:
+            self.spans.append(previous)
         self._open[span.rank] = span
         if len(self.spans) >= self._most and self.cut == math.inf:
             self.cut = span.begin

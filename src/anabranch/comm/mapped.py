@@ -1,6 +1,7 @@
-"""Memory that the processes of one machine share: a file that all of them map, and that loses its name at once.
+"""Shared memory for the processes of one machine, backed by a memory-mapped file.
 
-So nothing is left behind when they end, however they do; and who still lives when another one dies keeps the memory.
+The file is unlinked as soon as all processes have mapped it. Nothing is left behind however they exit, and surviving
+processes keep the memory when another one fails.
 """
 
 import mmap
@@ -19,59 +20,64 @@ from anabranch.errors import CommunicationError
 from anabranch.utils.files import DEV_SHM, MPI_BYTES_PER_RANK, get_free_bytes, reserve_space
 
 _BOOT = Path("/proc/sys/kernel/random/boot_id")
-_WIDTH = 256  # bytes for a path, and for the words that describe a tensor
+_TEXT_BYTES = 256  # Fixed message size for a path or a tensor description.
 
 
 class NoRoom(CommunicationError):
-    """For shared memory; all ranks raise it."""
+    """The error that all ranks raise when shared memory cannot be allocated."""
 
 
 def machine() -> str:
-    """The same for processes that can share memory: those of one running system that see the same folder."""
+    """Return an ID that is equal for processes that can share memory.
+
+    It identifies the running kernel and the file system of the shared-memory directory.
+    """
     boot = _BOOT.read_text().strip() if _BOOT.exists() else os.uname().nodename
     return f"{boot} {_folders()[0].stat().st_dev}"
 
 
 @contextmanager
 def open_shared(comm: Communicator, local: Tensor) -> Iterator[Tensor]:
-    """Memory of all ranks of `comm`, on one machine, that starts with rank 0's `local`. See `Communicator.shared`.
+    """Open a tensor that all ranks of `comm` share, initialized from rank 0's `local`.
 
-    Raises:
-        CommunicationError: the ranks' `local` differ in size or dtype, or there is no room.
+    This implements `Communicator.shared` for ranks on one machine.
     """
-    _agree(comm, local)
+    _check_same_layout(comm, local)
     memory = share(comm, local) if local.nbytes else local.clone()
     yield memory
-    # Not reached when the body fails: closing is collective, and the others may never come.
+    # The barrier is skipped if the body raises, because the other ranks may never reach it.
     comm.barrier()
 
 
 def share(comm: Communicator, local: Tensor) -> Tensor:
-    """As `open_shared`, for as long as the tensor lives."""
-    leads = comm.rank == 0
-    words = _words(_make(local.nbytes, comm.size) if leads else "")
-    comm.broadcast(words, 0)
-    path = _text(words)
+    """Return a tensor that all ranks share, initialized from rank 0's `local`. Collective.
+
+    The memory stays mapped for the lifetime of the tensor.
+    """
+    is_leader = comm.rank == 0
+    encoded_path = _encode_text(_make(local.nbytes, comm.size) if is_leader else "")
+    comm.broadcast(encoded_path, 0)
+    path = _decode_text(encoded_path)
     try:
-        memory = _mapped(path, local)
-        if leads and memory is not None:
+        memory = _map_file(path, local)
+        if is_leader and memory is not None:
             memory.copy_(local)
-        all_have = torch.tensor(int(memory is not None))
-        comm.allreduce(all_have, "min")
+        all_mapped = torch.tensor(int(memory is not None))
+        comm.allreduce(all_mapped, "min")
     finally:
-        if leads and path:
+        if is_leader and path:
             Path(path).unlink()
-    if memory is None or not int(all_have):
+    if memory is None or not int(all_mapped):
         folders = " or ".join(map(str, _folders()))
         raise NoRoom(
-            f"no {local.nbytes:,} bytes could be had that all {comm.size} ranks share: see that {folders} has room for "
-            "them, and is the same folder for all ranks of a machine."
+            f"Could not allocate {local.nbytes:,} bytes of shared memory for {comm.size} ranks. Check that {folders} "
+            "has enough free space and is the same directory for all ranks on the machine."
         )
     return memory
 
 
 def _folders() -> list[Path]:
-    """Where the file may be."""
+    """Return the candidate directories for the shared-memory file, in order of preference."""
     return [folder for folder in (DEV_SHM, Path(tempfile.gettempdir())) if folder.is_dir()]
 
 
@@ -92,8 +98,8 @@ def _make(size: int, ranks: int) -> str:
     return ""
 
 
-def _mapped(path: str, like: Tensor) -> Tensor | None:
-    """The file as a tensor of that size and dtype; None where this process cannot open it."""
+def _map_file(path: str, like: Tensor) -> Tensor | None:
+    """Map the file at `path` as a tensor with the size and dtype of `like`, or return None if it cannot be opened."""
     try:
         with Path(path).open("r+b") as file:
             return torch.frombuffer(mmap.mmap(file.fileno(), like.nbytes), dtype=like.dtype)
@@ -101,21 +107,21 @@ def _mapped(path: str, like: Tensor) -> Tensor | None:
         return None
 
 
-def _agree(comm: Communicator, local: Tensor) -> None:
-    """See that all ranks ask for one size and dtype."""
-    everyone = torch.empty(comm.size, _WIDTH, dtype=torch.uint8)
-    comm.allgather(_words(describe(local)), everyone)
-    for rank, row in enumerate(everyone):
-        if (other := _text(row)) != describe(local):
+def _check_same_layout(comm: Communicator, local: Tensor) -> None:
+    """Raise CommunicationError unless `local` has the same shape and dtype on all ranks. Collective."""
+    descriptions = torch.empty(comm.size, _TEXT_BYTES, dtype=torch.uint8)
+    comm.allgather(_encode_text(describe(local)), descriptions)
+    for rank, row in enumerate(descriptions):
+        if (other := _decode_text(row)) != describe(local):
             raise CommunicationError(
-                f"the shared memory is {describe(local)} on rank {comm.rank} but {other} on rank {rank}: "
-                "make all ranks give one size and dtype."
+                f"shared() got {describe(local)} on rank {comm.rank}, but {other} on rank {rank}. "
+                "Pass the same size and dtype on all ranks."
             )
 
 
-def _words(text: str) -> Tensor:
-    return torch.frombuffer(bytearray(text.encode().ljust(_WIDTH)), dtype=torch.uint8)
+def _encode_text(text: str) -> Tensor:
+    return torch.frombuffer(bytearray(text.encode().ljust(_TEXT_BYTES)), dtype=torch.uint8)
 
 
-def _text(words: Tensor) -> str:
-    return bytes(words.tolist()).decode().rstrip()
+def _decode_text(encoded: Tensor) -> str:
+    return bytes(encoded.tolist()).decode().rstrip()

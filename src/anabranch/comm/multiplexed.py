@@ -21,17 +21,17 @@ from anabranch.comm.tensors import gather_all
 from anabranch.errors import Interrupted, ReceiveTimeout, Unsupported, flag
 from anabranch.seeding import derive_seed
 
-_ENVELOPE, _CONTENT, _SUM = range(3)  # tags between processes
-_CHUNK = 1 << 16  # numbers of a sum that go on to the next process while this one adds more
+_HEADER, _CONTENT, _SUM = range(3)  # Message tags between processes.
+_CHUNK = 1 << 16  # Elements per chunk of a pipelined sum: one chunk is forwarded while the next is added.
 
 
 def carried_by(process: int, processes: int, ranks: int) -> range:
-    """The ranks of a process: neighbours, and as many as the others have, or one fewer."""
+    """Return the contiguous logical ranks that run on `process`. The counts per process differ by at most one."""
     return range(ranks * process // processes, ranks * (process + 1) // processes)
 
 
 class Address(NamedTuple):
-    """Where messages wait: at a rank of the world, for one of its communicators, under a tag."""
+    """The key of a message queue: the receiver's global rank, the communicator's ID and the tag."""
 
     rank: int
     context: int
@@ -40,90 +40,97 @@ class Address(NamedTuple):
 
 @dataclass(eq=False)
 class Letter:
-    """The bytes from a `source`; or a wish for them, which has no content yet, and no source if any will do."""
+    """A message's source rank and bytes, or a posted receive that is waiting for them.
+
+    A posted receive has no `content` yet, and its `source` is None if it accepts any sender.
+    """
 
     source: int | None
     content: Tensor | None = None
 
 
 class Carrier:
-    """Carries its part of `size` ranks. Nobody else may use `processes` meanwhile.
+    """The scheduler and message router for this process's share of `size` logical ranks.
 
-    A message is copied and leaves at once, so only receivers wait. When all ranks do, the process waits for mail.
+    It needs exclusive use of the communicator `processes`. Sends copy their data and return immediately, so only
+    receivers block. When all local ranks are blocked, the process waits for a message from another process.
     """
 
     def __init__(self, processes: Communicator, size: int) -> None:
         self.processes, self.size = processes, size
         self.ranks = carried_by(processes.rank, processes.size, size)
-        self.home = [one for one in range(processes.size) for _ in carried_by(one, processes.size, size)]
+        self.home = [process for process in range(processes.size) for _ in carried_by(process, processes.size, size)]
         self.scheduler = Scheduler(len(self.ranks))
         if processes.size > 1:
-            self.scheduler.on_idle = self._take_in
+            self.scheduler.on_idle = self._receive_remote
         self._arrived: dict[Address, list[Letter]] = {}
-        self._wanted: dict[Address, list[Letter]] = {}
-        self._leaving: deque[Request] = deque()
+        self._posted: dict[Address, list[Letter]] = {}
+        self._pending_sends: deque[Request] = deque()
         self._terms: dict[int, Tensor] = {}
         self._total = Workspace()
 
     def post(self, x: Tensor, source: int, to: Address) -> None:
-        """Send a copy of `x`."""
-        content, home = torch.empty(x.nbytes, dtype=torch.uint8), self.home[to.rank]
+        """Send a copy of `x` from rank `source` to the address `to`, without blocking."""
+        content, process = torch.empty(x.nbytes, dtype=torch.uint8), self.home[to.rank]
         content.view(x.dtype).copy_(x.view(-1))
-        if home == self.processes.rank:
+        if process == self.processes.rank:
             self._deliver(Letter(source, content), to)
             return
-        while self._leaving and self._leaving[0].done():
-            self._leaving.popleft()
-        self._leaving.append(self.processes.isend(torch.tensor([source, len(content), *to]), home, _ENVELOPE))
-        self._leaving.append(self.processes.isend(content, home, _CONTENT))
+        while self._pending_sends and self._pending_sends[0].done():
+            self._pending_sends.popleft()
+        self._pending_sends.append(self.processes.isend(torch.tensor([source, len(content), *to]), process, _HEADER))
+        self._pending_sends.append(self.processes.isend(content, process, _CONTENT))
 
-    def expect(self, source: int | None, at: Address) -> Letter:
-        """The next letter of `source` that nobody has asked for before; it gets its content when that comes."""
-        arrived = self._arrived.get(at, [])
-        if letter := next((one for one in arrived if source in (None, one.source)), None):
-            arrived.remove(letter)
-            return letter
-        self._wanted.setdefault(at, []).append(letter := Letter(source))
-        return letter
+    def expect(self, source: int | None, address: Address) -> Letter:
+        """Return the next unclaimed message from `source`, or an empty envelope that is filled when one arrives."""
+        arrived = self._arrived.get(address, [])
+        if envelope := next((message for message in arrived if source in (None, message.source)), None):
+            arrived.remove(envelope)
+            return envelope
+        self._posted.setdefault(address, []).append(envelope := Letter(source))
+        return envelope
 
-    def withdraw(self, wish: Letter, at: Address) -> None:
-        """No longer expect what has not come."""
-        self._wanted[at].remove(wish)
+    def withdraw(self, receive: Letter, address: Address) -> None:
+        """Cancel a posted receive that has not been matched to a message."""
+        self._posted[address].remove(receive)
 
     def until(self, rank: int, ready: Callable[[], bool]) -> None:
-        """Let the other ranks run until this one is `ready`."""
+        """Suspend `rank` and run the other local ranks until `ready()` returns True."""
         while not ready():
             self.scheduler.wait(self.scheduler.strands[rank - self.ranks.start], None)
 
     def poll(self, rank: int) -> None:
-        """Take in what has come, and give the other ranks a turn."""
+        """Deliver the messages that have arrived from other processes, and yield to the other local ranks."""
         with suppress(ReceiveTimeout):
             while self.processes.size > 1:
-                self._take_in(0.0)
-        if torch._C._current_graph_task_id() < 0:  # a backward pass must end before another rank begins one
+                self._receive_remote(0.0)
+        if torch._C._current_graph_task_id() < 0:  # A backward pass must end before another rank begins one.
             self.scheduler.elapse(self.scheduler.strands[rank - self.ranks.start], 0.0)
 
     def flush(self) -> None:
-        """Wait until all mail has left."""
-        while self._leaving:
-            self._leaving.popleft().wait()
+        """Block until all pending sends have completed."""
+        while self._pending_sends:
+            self._pending_sends.popleft().wait()
 
     def allreduce(self, rank: int, x: Tensor, op: Op) -> None:
-        """Reduce `x` [n] over all ranks of the world. The last one here to come does it for the others."""
+        """Reduce `x` [n] over all logical ranks. The last local rank to arrive does the work for this process."""
         if self.size == self.processes.size:
             self.processes.allreduce(x, op)
             return
         self._terms[rank] = x
         if len(self._terms) == len(self.ranks):
-            total = self._chained([self._terms[one] for one in self.ranks], op)
-            for one in self.ranks:
-                self._terms.pop(one).copy_(total)
-                if one != rank:
-                    self._wake(one)
+            total = self._reduce_along_processes([self._terms[member] for member in self.ranks], op)
+            for member in self.ranks:
+                self._terms.pop(member).copy_(total)
+                if member != rank:
+                    self._wake(member)
         self.until(rank, lambda: rank not in self._terms)
 
-    def _chained(self, rows: list[Tensor], op: Op) -> Tensor:
-        """Each process adds its rows to the sum of those before it. Sums of their own would round otherwise."""
+    def _reduce_along_processes(self, rows: list[Tensor], op: Op) -> Tensor:
+        """Reduce the local `rows` with those of all other processes, by passing a running total along the processes.
+
+        Adding per-process partial sums instead would round differently from a reduction in rank order.
+        """
         comm, x, last = self.processes, rows[0], self.processes.size - 1
         total = self._total.take(len(x), torch.empty(0) if x.dtype in HALF else x)
         for part, *terms in zip(*(torch.split(row, _CHUNK) for row in (total, *rows)), strict=True):
@@ -138,193 +145,201 @@ class Carrier:
         comm.broadcast(total, last)
         return total
 
-    def _take_in(self, timeout: float | None = None) -> None:
-        envelope = torch.empty(5, dtype=torch.int64)
-        process = self.processes.recv(envelope, None, _ENVELOPE, timeout)
-        source, size, *to = envelope.tolist()
+    def _receive_remote(self, timeout: float | None = None) -> None:
+        header = torch.empty(5, dtype=torch.int64)
+        process = self.processes.recv(header, None, _HEADER, timeout)
+        source, size, *to = header.tolist()
         self.processes.recv(content := torch.empty(size, dtype=torch.uint8), process, _CONTENT)
         self._deliver(Letter(source, content), Address(*to))
 
-    def _deliver(self, letter: Letter, to: Address) -> None:
-        wanted = self._wanted.get(to, [])
-        if wish := next((one for one in wanted if one.source in (None, letter.source)), None):
-            wanted.remove(wish)
-            wish.source, wish.content = letter.source, letter.content
+    def _deliver(self, envelope: Letter, to: Address) -> None:
+        receives = self._posted.get(to, [])
+        if receive := next((posted for posted in receives if posted.source in (None, envelope.source)), None):
+            receives.remove(receive)
+            receive.source, receive.content = envelope.source, envelope.content
             self._wake(to.rank)
         else:
-            self._arrived.setdefault(to, []).append(letter)
+            self._arrived.setdefault(to, []).append(envelope)
 
     def _wake(self, rank: int) -> None:
-        strand = self.scheduler.strands[rank - self.ranks.start]
-        if strand.greenlet is not getcurrent() and not strand.finished:
-            self.scheduler.wake(strand, 0.0)
+        coroutine = self.scheduler.strands[rank - self.ranks.start]
+        if coroutine.greenlet is not getcurrent() and not coroutine.finished:
+            self.scheduler.wake(coroutine, 0.0)
 
 
 T = TypeVar("T")
-_COLLECTIVE = -1  # a tag that no message may have
+_COLLECTIVE = -1  # A tag reserved for collectives. Point-to-point tags are non-negative.
 
 
 @dataclass(frozen=True)
 class CarriedWorld:
-    """`size` ranks on the ranks of `processes`, of which there are at most as many."""
+    """A group of `size` logical ranks that are multiplexed on `processes`, with at least one rank per process."""
 
     processes: Communicator
     size: int
 
     def run(self, program: Callable[[Communicator], T]) -> list[T]:
-        """What `program` returns on the ranks of this process, in their order. Collective.
+        """Run `program` on this process's logical ranks, and return their results in rank order. Collective.
 
-        Raises:
-            BaseException: what the first of them raised.
+        If a rank raises an exception, the first one is re-raised.
         """
-        carrier, results, stopped = Carrier(self.processes, self.size), dict[int, T](), list[Interrupted]()
+        multiplexer, results, interruptions = Carrier(self.processes, self.size), dict[int, T](), list[Interrupted]()
 
         def run_rank(rank: int) -> None:
             try:
-                results[rank] = program(CarriedCommunicator(carrier, range(self.size), rank, 0))
-            except Interrupted as error:  # all have agreed on it, but some may still have messages to pass on
-                stopped.append(error)
+                results[rank] = program(CarriedCommunicator(multiplexer, range(self.size), rank, 0))
+            except Interrupted as error:  # All ranks stop, but some may still have to forward messages.
+                interruptions.append(error)
 
-        carrier.scheduler.run([partial(run_rank, rank) for rank in carrier.ranks])
-        carrier.flush()
-        if stopped:
-            raise stopped[0]
-        return [results[rank] for rank in carrier.ranks]
+        multiplexer.scheduler.run([partial(run_rank, rank) for rank in multiplexer.ranks])
+        multiplexer.flush()
+        if interruptions:
+            raise interruptions[0]
+        return [results[rank] for rank in multiplexer.ranks]
 
 
 class CarriedCommunicator:
-    """The `members` of a carried world, as one of them sees them: see `anabranch.comm.base.Communicator`."""
+    """A `Communicator` for logical ranks that are multiplexed on processes. `members` are global logical ranks."""
 
     provides = frozenset({Feature.ANY_SOURCE})
 
-    def __init__(self, carrier: Carrier, members: Sequence[int], rank: int, context: int) -> None:
+    def __init__(self, multiplexer: Carrier, members: Sequence[int], rank: int, context: int) -> None:
         self.rank, self.size = rank, len(members)
-        self._carrier, self._members, self._context = carrier, members, context
-        self._whole, self._own = list(members) == list(range(carrier.size)), members[rank]
+        self._multiplexer, self._members, self._context = multiplexer, members, context
+        self._has_all_ranks, self._global_rank = list(members) == list(range(multiplexer.size)), members[rank]
         self._splits = 0
 
     def allreduce(self, x: Tensor, op: Op = "sum") -> None:
         """Reduce `x` over all ranks in rank order, in place."""
         checks.check_reduction(x, op)
-        if self._whole:
-            self._carrier.allreduce(self._own, x.view(-1), op)
+        if self._has_all_ranks:
+            self._multiplexer.allreduce(self._global_rank, x.view(-1), op)
             return
-        if rows := self._collected(x, 0):
+        if rows := self._gather_bytes(x, 0):
             reduce_in_order([row.view(x.dtype) for row in rows], op, x.view(-1))
         self.broadcast(x, 0)
 
     def allgather(self, x: Tensor, out: Tensor) -> None:
         """Concatenate every rank's `x` [n] in rank order into `out` [size * n]."""
         checks.check_allgather(x, out, self.size)
-        if rows := self._collected(x, 0):
+        if rows := self._gather_bytes(x, 0):
             out.view(-1).copy_(torch.cat(rows).view(x.dtype))
         self.broadcast(out, 0)
 
     def broadcast(self, x: Tensor, root: int) -> None:
-        """Overwrite `x` on every rank with `root`'s. Each process gets it once, by a rank that passes it on."""
+        """Overwrite `x` on every rank with the value on `root`. One rank per process receives it and relays it."""
         checks.check_tensor(x, "broadcast")
         checks.check_rank(root, self.size, "broadcast's root")
-        homes = [self._carrier.home[member] for member in self._members]
-        relays = {home: rank for rank, home in enumerate(homes)} | {homes[root]: root}
-        sources = [root if relays[home] == rank else relays[home] for rank, home in enumerate(homes)]
+        processes = [self._multiplexer.home[member] for member in self._members]
+        relays = {process: rank for rank, process in enumerate(processes)} | {processes[root]: root}
+        sources = [root if relays[process] == rank else relays[process] for rank, process in enumerate(processes)]
         if self.rank != root:
-            self._receiving(x, sources[self.rank], _COLLECTIVE).wait()
+            self._start_receive(x, sources[self.rank], _COLLECTIVE).wait()
         for rank, source in enumerate(sources):
             if source == self.rank != rank:
-                self._carrier.post(x, self.rank, self._address(rank, _COLLECTIVE))
+                self._multiplexer.post(x, self.rank, self._address(rank, _COLLECTIVE))
 
     def barrier(self) -> None:
-        """Wait until all ranks have come here."""
+        """Block until all ranks have called `barrier`."""
         self.allreduce(torch.zeros(1))
 
     def gather(self, record: Json, root: int = 0) -> list[Json] | None:
-        """Every rank's `record`, in rank order, at `root`; None elsewhere."""
+        """Return every rank's `record` in rank order on `root`, and None on the other ranks."""
         checks.check_rank(root, self.size, "gather's root")
-        rows = self._collected(torch.frombuffer(bytearray(records.encode(record)), dtype=torch.uint8), root)
+        rows = self._gather_bytes(torch.frombuffer(bytearray(records.encode(record)), dtype=torch.uint8), root)
         return [records.decode(row.numpy().tobytes()) for row in rows] or None
 
     def send(self, x: Tensor, to: int, tag: int = 0) -> None:
-        """Send a copy of `x`, without waiting."""
+        """Send a copy of `x` to rank `to`, without blocking."""
         checks.check_send(x, self.rank, self.size, to, tag)
-        self._carrier.post(x, self.rank, self._address(to, tag))
+        self._multiplexer.post(x, self.rank, self._address(to, tag))
 
     def isend(self, x: Tensor, to: int, tag: int = 0) -> Request:
         self.send(x, to, tag)
         return Done()
 
     def recv(self, out: Tensor, source: int | None = None, tag: int = 0, timeout: float | None = None) -> int:
-        """Receive into `out` from `source` (None: whoever comes first) and return the source."""
+        """Receive a message from `source` (None: any rank) into `out`, and return the sender's rank."""
         checks.check_recv(out, self.rank, self.size, source, tag, timeout)
-        began = self.clock()
+        start = self.clock()
         if source is None:
-            self._carrier.poll(self._own)  # or a server would hear only those of its own process
-        coming = self._receiving(out, source, tag)
-        while timeout is not None and not coming.done():
-            if self.clock() - began >= timeout:
-                self._carrier.withdraw(coming.letter, self._address(self.rank, tag))
+            self._multiplexer.poll(
+                self._global_rank
+            )  # Otherwise a server would only receive from ranks in its own process.
+        request = self._start_receive(out, source, tag)
+        while timeout is not None and not request.done():
+            if self.clock() - start >= timeout:
+                self._multiplexer.withdraw(request.letter, self._address(self.rank, tag))
                 raise checks.timed_out(source, tag, timeout)
-        coming.wait()
-        return coming.letter.source or 0
+        request.wait()
+        return request.letter.source or 0
 
     def irecv(self, out: Tensor, source: int, tag: int = 0) -> Request:
-        """As `recv` from `source`, which goes on while this rank computes."""
+        """Start a non-blocking receive from `source` into `out`."""
         checks.check_recv(out, self.rank, self.size, source, tag, None)
-        return self._receiving(out, source, tag)
+        return self._start_receive(out, source, tag)
 
     def split(self, color: int | None, key: int = 0) -> "CarriedCommunicator | None":
-        """Part the ranks by `color`, ordered by (`key`, rank). A rank that gives None gets None."""
+        """Return a communicator of the ranks with the same `color`, ordered by (`key`, rank), or None for no color."""
         checks.check_color(color)
         self._splits += 1
-        for part in by_color(gather_all(self, [color, key])):
-            if self.rank in part:
-                members, context = [self._members[rank] for rank in part], derive_seed(self._context, self._splits) >> 1
-                return CarriedCommunicator(self._carrier, members, part.index(self.rank), context)
+        for subgroup in by_color(gather_all(self, [color, key])):
+            if self.rank in subgroup:
+                members, context = (
+                    [self._members[rank] for rank in subgroup],
+                    derive_seed(self._context, self._splits) >> 1,
+                )
+                return CarriedCommunicator(self._multiplexer, members, subgroup.index(self.rank), context)
         return None
 
     def alone(self) -> Communicator:
-        """A communicator of this rank only."""
-        return self._carrier.processes.alone()
+        """Return a communicator that contains only this rank."""
+        return self._multiplexer.processes.alone()
 
     def clock(self) -> float:
-        """Wall-clock seconds."""
-        return self._carrier.processes.clock()
+        """Return the wall-clock seconds since the backend started."""
+        return self._multiplexer.processes.clock()
 
-    def spent(self) -> Spent:
-        """The seconds of this rank's turns."""
-        scheduler = self._carrier.scheduler
-        return Spent(scheduler.turn_seconds(scheduler.strands[self._own - self._carrier.ranks.start]), None)
+    def time_spent(self) -> Spent:
+        """Return the real seconds for which this rank has been running. The waiting time is unknown."""
+        scheduler = self._multiplexer.scheduler
+        return Spent(scheduler.turn_seconds(scheduler.strands[self._global_rank - self._multiplexer.ranks.start]), None)
 
     def failed(self) -> frozenset[int]:
-        """None: the death of a process ends this world, and the survivors may begin another."""
+        """Return an empty set, because a process failure ends the whole group. The survivors may start a new one."""
         return frozenset()
 
     def shrink(self) -> NoReturn:
-        """Raise Unsupported."""
-        raise _needs_a_process("going on without a dead worker")
+        """Raise Unsupported, because multiplexed ranks cannot continue after a failure."""
+        raise _make_unsupported_error("Continuing after a worker failure")
 
     def shared(self, local: Tensor) -> NoReturn:  # noqa: ARG002
-        """Raise Unsupported."""
-        raise _needs_a_process("shared memory")
+        """Raise Unsupported, because multiplexed ranks have no shared memory."""
+        raise _make_unsupported_error("Shared memory")
 
     def window(self, local: Tensor) -> NoReturn:  # noqa: ARG002
-        """Raise Unsupported."""
-        raise _needs_a_process("a window")
+        """Raise Unsupported, because multiplexed ranks have no one-sided windows."""
+        raise _make_unsupported_error("A one-sided window")
 
     def _address(self, rank: int, tag: int) -> Address:
         return Address(self._members[rank], self._context, tag)
 
-    def _receiving(self, out: Tensor | None, source: int | None, tag: int) -> "_Receiving":
-        return _Receiving(self._carrier, self._own, self._carrier.expect(source, self._address(self.rank, tag)), out)
+    def _start_receive(self, out: Tensor | None, source: int | None, tag: int) -> "_Receiving":
+        return _Receiving(
+            self._multiplexer, self._global_rank, self._multiplexer.expect(source, self._address(self.rank, tag)), out
+        )
 
-    def _collected(self, x: Tensor, root: int) -> list[Tensor]:
-        """The bytes of every rank's `x` at `root`; nothing elsewhere."""
-        self._carrier.post(x, self.rank, self._address(root, _COLLECTIVE))
-        return [self._receiving(None, rank, _COLLECTIVE).content() for rank in range(self.size) if self.rank == root]
+    def _gather_bytes(self, x: Tensor, root: int) -> list[Tensor]:
+        """Return the bytes of every rank's `x` on `root`, and an empty list on the other ranks."""
+        self._multiplexer.post(x, self.rank, self._address(root, _COLLECTIVE))
+        return [
+            self._start_receive(None, rank, _COLLECTIVE).content() for rank in range(self.size) if self.rank == root
+        ]
 
 
 @dataclass
 class _Receiving:
-    """A request, of a rank of the world; `out` is None once it is filled."""
+    """A pending receive of the global logical rank `rank`. `out` is set to None once the message is copied into it."""
 
     carrier: Carrier
     rank: int
@@ -352,5 +367,8 @@ class _Receiving:
         return self.letter.content
 
 
-def _needs_a_process(what: str) -> Unsupported:
-    return Unsupported(f"{what} needs a process for each worker: start as many, or use {flag('world')} simulated.")
+def _make_unsupported_error(feature: str) -> Unsupported:
+    return Unsupported(
+        f"{feature} requires one process per worker. "
+        f"Start as many processes as workers, or use {flag('world')} simulated."
+    )

@@ -1,4 +1,4 @@
-"""Worlds whose ranks are processes, by the names that `--world` gives them."""
+"""The interface of the backends whose ranks are processes (MPI and torch.distributed), and their error handling."""
 
 import importlib
 import json
@@ -28,119 +28,119 @@ PROCESSES = ("mpi", "torch")
 
 
 JOIN_SECONDS = "ANABRANCH_JOIN_SECONDS"
-"""Environment variable: how long a rank waits for the others to come."""
+"""Name of the environment variable that sets how many seconds a rank waits for the others to join."""
 
-_LIMIT, _SILENT = 1800.0, 120.0  # seconds of waiting: in all, as torch.distributed has it; and without a word
+_DEFAULT_JOIN_SECONDS = 1800.0  # The default timeout of torch.distributed.
+_NOTICE_SECONDS = 120.0  # A notice is printed after waiting this long.
 _SHARED_ERRORS = {kind.__name__: kind for kind in (UsageError, DataError, DivergedError, StorageError, CheckpointError)}
 
 
 class Session(Protocol):
-    """The ranks of one call of a program, which goes on afterwards, whether the call fails or not."""
+    """The ranks' connection for one library call. The user's program outlives it, even if the call fails."""
 
     @property
     def comm(self) -> Communicator:
-        """Of all ranks."""
+        """The communicator of all ranks."""
         ...
 
     def close(self) -> None:
-        """End well. Collective."""
+        """Close the session normally. Collective."""
         ...
 
     def fail(self, reason: str) -> str | None:
-        """Wake all who wait for this rank, whose `reason` is empty where it fails because another has.
+        """Report that this rank has failed, and wake all ranks that are waiting for it.
 
-        Returns the reason of one that has failed by itself, if any is known; None where some rank cannot be woken.
+        `reason` is empty if the failure was caused by another rank's failure. Return the reason of a rank that failed
+        on its own (empty if none is known), or None if some rank cannot be woken.
         """
         ...
 
 
 class Processes(Protocol):
-    """How this process is one of the ranks that were started together: `comm/mpi/world.py`, `comm/torch/world.py`."""
+    """The functions that a process-based backend implements, in `comm/mpi/world.py` and `comm/torch/world.py`."""
 
     def join(self, expected: int) -> Communicator:
-        """The communicator of all `expected` ranks. Collective.
+        """Connect to the other ranks, and return the communicator of all of them. Collective.
 
-        Raises:
-            UsageError: there are not as many, or they do not find each other.
+        Raise UsageError if the number of ranks is not `expected`, or if they cannot connect.
         """
         ...
 
     def session(self) -> Session:
-        """All ranks, for one call of a program. Collective.
-
-        Raises:
-            UsageError: they do not find each other.
-        """
+        """Open a session of all ranks for one library call, or raise UsageError if they cannot connect. Collective."""
         ...
 
     def speaks(self) -> bool:
-        """Whether this rank, which fails, is to say why: one does so for all. To be asked once."""
+        """Return whether this failing rank should print its error on behalf of all ranks. Call this only once."""
         ...
 
     def leave(self) -> None:
-        """End this process well, without waiting for others. Does not return."""
+        """Exit this process successfully, without waiting for the other ranks. Does not return."""
         ...
 
     def end_all(self, code: int) -> None:
-        """End every rank with `code`. Does not return."""
+        """Terminate all ranks with exit code `code`. Does not return."""
         ...
 
 
-def processes(world: str) -> Processes:
-    """Those of `world`, one of PROCESSES; to ask for "mpi" starts MPI."""
-    return cast(Processes, importlib.import_module(f"anabranch.comm.{world}.world"))
+def processes(backend: str) -> Processes:
+    """Import and return the backend "mpi" or "torch". Importing "mpi" initializes MPI."""
+    return cast(Processes, importlib.import_module(f"anabranch.comm.{backend}.world"))
 
 
 @contextmanager
-def joined(world: str) -> Iterator[Communicator]:
-    """The ranks of `world` for a while, in which an exception on one is an exception on all. Collective.
+def joined(backend: str) -> Iterator[Communicator]:
+    """Yield the communicator of all ranks, and propagate an exception on any rank to all of them. Collective.
 
-    Raises:
-        UsageError: they do not find each other.
-        AnabranchError: another rank has failed; of that rank's class where it is one of ours, else RankFailed.
+    The other ranks raise the same error class if it is in `_SHARED_ERRORS`, and RankFailed otherwise.
     """
-    own = processes(world)
-    session = own.session()
+    implementation = processes(backend)
+    session = implementation.session()
     try:
         yield session.comm
         session.close()
-    except Interrupted:  # all have agreed on it
+    except Interrupted:  # All ranks have agreed to stop, so the session can close normally.
         session.close()
         raise
     except (Exception, KeyboardInterrupt, SystemExit) as error:
-        follows = isinstance(error, RankFailed | PeerLost)
-        reason = session.fail("" if follows else _reason(error, session.comm.rank))
+        is_secondary = isinstance(error, RankFailed | PeerLost)
+        reason = session.fail("" if is_secondary else _serialize_error(error, session.comm.rank))
         if reason is None:
             traceback.print_exception(error)
-            own.end_all(getattr(error, "exit_code", 1))
-        if not (follows and reason):
+            implementation.end_all(getattr(error, "exit_code", 1))
+        if not (is_secondary and reason):
             raise
-        kind, sentence = json.loads(reason)
-        raise _SHARED_ERRORS.get(kind, RankFailed)(sentence) from None
+        kind, message = json.loads(reason)
+        raise _SHARED_ERRORS.get(kind, RankFailed)(message) from None
 
 
-def _reason(error: BaseException, rank: int) -> str:
+def _serialize_error(error: BaseException, rank: int) -> str:
     kind = type(error).__name__
-    sentence = error.marked if isinstance(error, AnabranchError) else f"{kind}: {error}"
-    return json.dumps([kind, f"{sentence} (rank {rank})" if getattr(error, "of_rank", None) is None else sentence])
+    message = error.marked if isinstance(error, AnabranchError) else f"{kind}: {error}"
+    return json.dumps([kind, f"{message} (rank {rank})" if getattr(error, "of_rank", None) is None else message])
 
 
 def await_ranks(absent: Callable[[], str]) -> None:
-    """Wait until nobody is `absent`, which names those who are; say so when it takes minutes."""
+    """Poll until all ranks have joined, and print a notice if that takes minutes.
+
+    `absent` returns a description of the missing ranks, or an empty string once all have joined.
+    """
     try:
-        limit = float(os.environ.get(JOIN_SECONDS, _LIMIT))
+        limit = float(os.environ.get(JOIN_SECONDS, _DEFAULT_JOIN_SECONDS))
     except ValueError:
-        raise UsageError(f"{JOIN_SECONDS} is {os.environ[JOIN_SECONDS]!r}: give a number of seconds.") from None
-    began, said = time.monotonic(), False
-    while who := absent():
-        waited = time.monotonic() - began
+        raise UsageError(
+            f"Invalid value {os.environ[JOIN_SECONDS]!r} for {JOIN_SECONDS}. Set it to a number of seconds."
+        ) from None
+    start, notified = time.monotonic(), False
+    while missing := absent():
+        waited = time.monotonic() - start
         error = UsageError(
-            f"{who} did not come within {waited:.0f} s: every rank must make the same call; to train alone, use "
-            f"{flag('world', 'single')}; to wait longer, set {JOIN_SECONDS}."
+            f"Waited {waited:.0f} s for {missing} to join. Make the same call on every rank, use "
+            f"{flag('world', 'single')} to train in one process, or set {JOIN_SECONDS} to wait longer."
         )
         if waited > limit:
             raise error
-        if waited > _SILENT and not said:
-            print(f"anabranch: waiting up to {limit:g} s; {error.in_python()}", file=sys.stderr, flush=True)
-            said = True
+        if waited > _NOTICE_SECONDS and not notified:
+            print(f"anabranch: Still waiting, for up to {limit:g} s. {error.in_python()}", file=sys.stderr, flush=True)
+            notified = True
         time.sleep(min(waited / 20, 0.2))

@@ -19,7 +19,7 @@ from anabranch.comm.base import Communicator, Feature, Op
 from anabranch.comm.mapped import NoRoom, share
 
 HALF = frozenset({torch.bfloat16, torch.float16})
-SMALL = 256 * 1024  # bytes of all ranks together; below this, one allgather beats two exchanges of chunks
+SMALL = 256 * 1024  # Bytes over all ranks. Below this, one allgather is faster than two exchanges of chunks.
 
 BinaryOp = Callable[[Tensor, Tensor], Tensor]
 """An elementwise function such as `torch.mul`, for the reductions that `Op` does not name."""
@@ -50,7 +50,7 @@ def reduce_in_order(rows: Sequence[Tensor] | Tensor, op: Op | BinaryOp, out: Ten
 
 
 def divide(x: Tensor, size: int) -> None:
-    """Turn the sum `x` [n], float32 or float64, of `size` ranks into their mean, in place."""
+    """Divide the float32 or float64 sum `x` [n] by the number of ranks, `size`, in place."""
     x.div_(size)
 
 
@@ -155,42 +155,45 @@ class OrderedReducer(ABC):
         """Concatenate every rank's `chunk`, a buffer from `_get_chunk_buffer`, into `x` [sum(counts)]."""
 
 
-_LEAST = 128 << 10  # bytes; less is faster as a message
-_ROW, _ALL = 4 << 20, 32 << 20  # bytes that a rank hands in at a time, and all together
-_MOST_RANKS = 16  # each adds the parts of all by a call of torch, which with more would outlast the adding
+_MIN_SHARED_BYTES = 128 << 10  # Smaller tensors are reduced faster with messages.
+_MAX_ROW_BYTES, _MAX_TOTAL_BYTES = 4 << 20, 32 << 20  # Shared buffer size per rank, and over all ranks.
+_MAX_SHARED_RANKS = 16  # Each rank makes one torch call per rank. With more ranks, the call overhead dominates.
 _NETWORK = Path("/proc/self/ns/net")
 _STRONGLY_ORDERED = platform.machine().lower() in ("x86_64", "amd64")
 
 
 class SharedReducer:
-    """Rank r adds chunk r of everybody's numbers; two barriers of `comm` stand between writing and reading."""
+    """An allreduce through shared memory, for ranks on one machine.
+
+    Rank r reduces chunk r of every rank's tensor. Two barriers separate the writes from the reads.
+    """
 
     def __init__(self, comm: Communicator) -> None:
-        self._comm: Communicator = weakref.proxy(comm)  # so that the memory goes with the communicator
+        self._comm: Communicator = weakref.proxy(comm)  # Avoid a cycle, so the memory is freed with the communicator.
 
     def takes(self, x: Tensor) -> bool:
-        """Whether `x` is reduced here: the same on all ranks. Collective."""
-        return x.nbytes >= _LEAST and x.is_cpu and self._memory is not None
+        """Return whether `x` should be reduced through shared memory. Collective, with the same result on all ranks."""
+        return x.nbytes >= _MIN_SHARED_BYTES and x.is_cpu and self._memory is not None
 
     def allreduce(self, x: Tensor, op: Op) -> None:
-        """Reduce the flat `x` [n], in place."""
+        """Reduce the flat `x` [n] over all ranks, in place."""
         assert self._memory is not None
         comm, (*rows, result) = self._comm, self._memory.view(x.dtype)
         for piece in torch.split(x, len(result)):
-            n, own = len(piece), rows[comm.rank]
+            n, local_row = len(piece), rows[comm.rank]
             start, stop = n * comm.rank // comm.size, n * (comm.rank + 1) // comm.size
-            own[:start], own[stop:n] = piece[:start], piece[stop:]
+            local_row[:start], local_row[stop:n] = piece[:start], piece[stop:]
             self._synchronize()
-            reduce_in_order([(piece if row is own else row)[start:stop] for row in rows], op, result[start:stop])
+            reduce_in_order([(piece if row is local_row else row)[start:stop] for row in rows], op, result[start:stop])
             self._synchronize()
             piece.copy_(result[:n])
 
     def _synchronize(self) -> None:
         """Wait for all ranks and make their writes visible. MPI does not promise that a barrier orders memory."""
-        if _STRONGLY_ORDERED:  # x86 keeps writes in order, and reads too
+        if _STRONGLY_ORDERED:  # x86 does not reorder writes with writes, or reads with reads.
             self._comm.barrier()
             return
-        from anabranch.kernels.machine import memory_fence  # imports Numba
+        from anabranch.kernels.machine import memory_fence  # Imported lazily, because it loads Numba.
 
         memory_fence()
         self._comm.barrier()
@@ -198,16 +201,23 @@ class SharedReducer:
 
     @cached_property
     def _memory(self) -> Tensor | None:
-        """Bytes [ranks + 1, n], unless there is no room, or a death could leave some ranks without them."""
+        """The shared byte buffer [ranks + 1, n], or None if shared memory cannot be used.
+
+        Fault-tolerant communicators do not use it, because a rank failure could leave some ranks without the buffer.
+        """
         comm = self._comm
-        if not 1 < comm.size <= _MOST_RANKS or Feature.SHARED not in comm.provides or Feature.FAILURES in comm.provides:
+        if (
+            not 1 < comm.size <= _MAX_SHARED_RANKS
+            or Feature.SHARED not in comm.provides
+            or Feature.FAILURES in comm.provides
+        ):
             return None
-        # Network namespaces stand for hosts where slow networks are studied: their wire must not be bypassed.
+        # Network namespaces emulate separate hosts in slow-network experiments, so their links must not be bypassed.
         networks = torch.empty(comm.size, dtype=torch.int64)
         comm.allgather(torch.tensor([_NETWORK.stat().st_ino if _NETWORK.exists() else 0]), networks)
         if len(set(networks.tolist())) > 1:
             return None
-        row = min(_ROW, _ALL // comm.size) // mmap.PAGESIZE * mmap.PAGESIZE
+        row = min(_MAX_ROW_BYTES, _MAX_TOTAL_BYTES // comm.size) // mmap.PAGESIZE * mmap.PAGESIZE
         try:
             return share(comm, torch.zeros((comm.size + 1) * row, dtype=torch.uint8)).view(-1, row)
         except NoRoom:

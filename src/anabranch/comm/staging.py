@@ -1,6 +1,6 @@
-"""Tensors of a GPU for a communicator that knows the CPU's memory: they go through the latter, pinned.
+"""GPU tensor support for CPU-only communicators, by staging the data through pinned CPU memory.
 
-Windows and their operations always do. Messages and collective operations need not where MPI is CUDA-aware.
+Window operations are always staged. Messages and collectives are passed directly if MPI is CUDA-aware.
 """
 
 from collections.abc import Iterator
@@ -17,14 +17,14 @@ from anabranch.errors import Unsupported, flag
 
 
 def reaching(comm: Communicator, device: torch.device) -> Communicator:
-    """`comm` for tensors on `device` and on the CPU."""
-    if device.type == "cpu" or base.virtual_time(comm) is not None:  # whose ranks are all in this process
+    """Return `comm`, wrapped if necessary so that it accepts tensors on `device` as well as on the CPU."""
+    if device.type == "cpu" or base.virtual_time(comm) is not None:  # Simulated ranks are all in this process.
         return comm
     return Staging(comm, device)
 
 
 class Staging(Around):
-    """`comm`, whose operations take tensors on `device`, too. Those on the CPU pass as they are."""
+    """A communicator wrapper that copies tensors on `device` through CPU memory. CPU tensors are passed unchanged."""
 
     def __init__(self, comm: Communicator, device: torch.device) -> None:
         super().__init__(comm)
@@ -33,146 +33,148 @@ class Staging(Around):
         self._direct = device.type == "cuda" and base.reads_gpus(comm)
 
     def allreduce(self, x: Tensor, op: Op = "sum") -> None:
-        with self._message(x, "allreduce") as here:
-            self._comm.allreduce(here, op)
+        with self._stage(x, "allreduce") as staged:
+            self._comm.allreduce(staged, op)
 
     def allgather(self, x: Tensor, out: Tensor) -> None:
-        given, room = self._message(x, "allgather", written=False), self._message(out, "allgather", read=False)
-        with given as here, room as gathered:
-            self._comm.allgather(here, gathered)
+        staged_input, staged_output = (
+            self._stage(x, "allgather", written=False),
+            self._stage(out, "allgather", read=False),
+        )
+        with staged_input as staged, staged_output as gathered:
+            self._comm.allgather(staged, gathered)
 
     def broadcast(self, x: Tensor, root: int) -> None:
-        leads = self.rank == root
-        with self._message(x, "broadcast", read=leads, written=not leads) as here:
-            self._comm.broadcast(here, root)
+        is_root = self.rank == root
+        with self._stage(x, "broadcast", read=is_root, written=not is_root) as staged:
+            self._comm.broadcast(staged, root)
 
     def send(self, x: Tensor, to: int, tag: int = 0) -> None:
-        with self._message(x, "send", written=False) as here:
-            self._comm.send(here, to, tag)
+        with self._stage(x, "send", written=False) as staged:
+            self._comm.send(staged, to, tag)
 
     def recv(self, out: Tensor, source: int | None = None, tag: int = 0, timeout: float | None = None) -> int:
-        with self._message(out, "recv", read=False) as here:
-            return self._comm.recv(here, source, tag, timeout)
+        with self._stage(out, "recv", read=False) as staged:
+            return self._comm.recv(staged, source, tag, timeout)
 
     def isend(self, x: Tensor, to: int, tag: int = 0) -> Request:
-        with self._message(x, "send", written=False) as here:  # which lives as long as the request
-            return self._comm.isend(here, to, tag)
+        with self._stage(x, "send", written=False) as staged:  # The request keeps the staged copy alive.
+            return self._comm.isend(staged, to, tag)
 
     def irecv(self, out: Tensor, source: int, tag: int = 0) -> Request:
-        if self._passes(out):
+        if self._is_direct(out):
             return self._comm.irecv(out, source, tag)
         checks.check_tensor(out, "recv")
-        here = self._room(out)
-        return _Landing(self._comm.irecv(here, source, tag), here, out)
+        staged = self._allocate_on_cpu(out)
+        return _StagedReceive(self._comm.irecv(staged, source, tag), staged, out)
 
     def shared(self, local: Tensor) -> AbstractContextManager[Tensor]:
-        """See `Communicator.shared`.
-
-        Raises:
-            Unsupported: for tensors on the device, whose memory processes do not share.
-        """
+        """Open shared memory for a CPU tensor. Raise Unsupported for a tensor on the device."""
         if local.device.type != self._device.type:
             return self._comm.shared(local)
         raise Unsupported(
-            f"processes share no memory on {self._device.type}: use {flag('world')} simulated, whose workers do, or a "
-            "strategy that sends messages, such as downpour."
+            f"Processes cannot share memory on {self._device.type}. Use {flag('world')} simulated, or a strategy that "
+            "sends messages, such as downpour."
         )
 
-    def of_node(self) -> Self:
-        """This rank alone: processes share no memory on the device."""
+    def split_by_node(self) -> Self:
+        """Return a communicator of only this rank, because processes cannot share device memory."""
         return self.alone()
 
     def window(self, local: Tensor) -> AbstractContextManager[Window]:
-        """See `Communicator.window`. Its memory is the CPU's."""
+        """Open a window whose buffer is in CPU memory, even if `local` is on the device."""
         return self._window(local)
 
     def _wrap(self, comm: Communicator) -> Self:
         return type(self)(comm, self._device)
 
-    def _passes(self, x: Tensor) -> bool:
-        """Whether the communicator takes `x` as it is."""
+    def _is_direct(self, x: Tensor) -> bool:
+        """Return whether the wrapped communicator accepts `x` without staging."""
         return self._direct or x.device.type != self._device.type
 
     @contextmanager
-    def _message(self, x: Tensor, operation: str, *, read: bool = True, written: bool = True) -> Iterator[Tensor]:
-        """`x` where the communicator can read it; what was written there goes back."""
-        if self._passes(x):
+    def _stage(self, x: Tensor, operation: str, *, read: bool = True, written: bool = True) -> Iterator[Tensor]:
+        """Yield `x`, or a CPU buffer for it if it needs staging.
+
+        With `read`, the buffer is filled from `x` first. With `written`, it is copied back to `x` afterwards.
+        """
+        if self._is_direct(x):
             yield x
             return
         checks.check_tensor(x, operation)
-        here = self._copy(x) if read else self._room(x)
-        yield here
+        staged = self._copy_to_cpu(x) if read else self._allocate_on_cpu(x)
+        yield staged
         if written:
-            x.copy_(here)
+            x.copy_(staged)
 
-    def _copy(self, x: Tensor) -> Tensor:
-        return self._room(x).copy_(x)
+    def _copy_to_cpu(self, x: Tensor) -> Tensor:
+        return self._allocate_on_cpu(x).copy_(x)
 
-    def _room(self, x: Tensor) -> Tensor:
+    def _allocate_on_cpu(self, x: Tensor) -> Tensor:
         return torch.empty(x.shape, dtype=x.dtype, pin_memory=self._device.type == "cuda")
 
     @contextmanager
     def _window(self, local: Tensor) -> Iterator[Window]:
-        there = local.device.type == self._device.type
-        with self._comm.window(self._copy(local) if there else local) as window:
-            yield _StagedWindow(window, self) if there else window
+        on_device = local.device.type == self._device.type
+        with self._comm.window(self._copy_to_cpu(local) if on_device else local) as window:
+            yield _StagedWindow(window, self) if on_device else window
 
 
-class _Landing:
-    """A message that comes into memory of the CPU, and goes on to `out` when it is there."""
+class _StagedReceive:
+    """A request that receives into a CPU buffer and copies the data to the device tensor `out` on completion."""
 
-    def __init__(self, request: Request, here: Tensor, out: Tensor) -> None:
-        self._request, self._here, self._out = request, here, out
-        self._over = False
+    def __init__(self, request: Request, staged: Tensor, out: Tensor) -> None:
+        self._request, self._staged, self._out = request, staged, out
+        self._copied = False
 
     def done(self) -> bool:
         if self._request.done():
-            self._land()
-        return self._over
+            self._copy_to_device()
+        return self._copied
 
     def wait(self) -> None:
         self._request.wait()
-        self._land()
+        self._copy_to_device()
 
-    def _land(self) -> None:
-        if not self._over:
-            self._over = True
-            self._out.copy_(self._here)
+    def _copy_to_device(self) -> None:
+        if not self._copied:
+            self._copied = True
+            self._out.copy_(self._staged)
 
 
 class _StagedWindow:
-    """A window in the CPU's memory, for tensors on a device."""
+    """A window in CPU memory whose operations accept tensors on a device."""
 
     def __init__(self, window: Window, staging: Staging) -> None:
         self._window, self._staging = window, staging
 
     @property
     def local(self) -> Tensor:
-        """See `Window.local`. It is on the CPU."""
+        """The local buffer of this rank, which is on the CPU."""
         return self._window.local
 
     def get(self, owner: int, out: Tensor, start: int = 0) -> None:
-        here = self._staging._room(out)
-        self._window.get(owner, here, start)
-        out.copy_(here)
+        staged = self._staging._allocate_on_cpu(out)
+        self._window.get(owner, staged, start)
+        out.copy_(staged)
 
     def put(self, owner: int, x: Tensor, start: int = 0) -> None:
-        self._window.put(owner, self._staging._copy(x), start)
+        self._window.put(owner, self._staging._copy_to_cpu(x), start)
 
     def accumulate(self, owner: int, x: Tensor, start: int = 0) -> None:
-        self._window.accumulate(owner, self._staging._copy(x), start)
+        self._window.accumulate(owner, self._staging._copy_to_cpu(x), start)
 
     def get_accumulate(self, owner: int, x: Tensor, out: Tensor, start: int = 0) -> None:
-        here = self._staging._room(out)
-        self._window.get_accumulate(owner, self._staging._copy(x), here, start)
-        out.copy_(here)
+        staged = self._staging._allocate_on_cpu(out)
+        self._window.get_accumulate(owner, self._staging._copy_to_cpu(x), staged, start)
+        out.copy_(staged)
 
     def start_get(self, owner: int, out: Tensor, start: int = 0) -> Request:
-        here = self._staging._room(out)
-        return _Landing(self._window.start_get(owner, here, start), here, out)
+        staged = self._staging._allocate_on_cpu(out)
+        return _StagedReceive(self._window.start_get(owner, staged, start), staged, out)
 
     def start_accumulate(self, owner: int, x: Tensor, start: int = 0) -> Request:
-        return self._window.start_accumulate(owner, self._staging._copy(x), start)
+        return self._window.start_accumulate(owner, self._staging._copy_to_cpu(x), start)
 
     def fetch_add(self, owner: int, index: int, by: int) -> int:
         return self._window.fetch_add(owner, index, by)

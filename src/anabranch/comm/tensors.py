@@ -1,4 +1,4 @@
-"""What one rank has, on all: a text, or what tensors hold."""
+"""Broadcast and all-gather helpers for text, JSON records and tensors of any dtype."""
 
 import json
 from collections.abc import Iterable, Mapping
@@ -12,15 +12,15 @@ from anabranch.comm.base import Communicator
 
 @torch.no_grad()
 def share_tensors(comm: Communicator, tensors: Iterable[Tensor], root: int = 0) -> None:
-    """Give all ranks the contents of `root`'s `tensors`, of whatever dtype and layout. Collective."""
+    """Overwrite `tensors` on every rank with their values on `root`, for any dtype and layout. Collective."""
     for tensor in tensors:
-        content = tensor.detach().contiguous()  # a mask may be a transposed view
+        content = tensor.detach().contiguous()  # A mask may be a transposed view.
         comm.broadcast(content.view(-1).view(torch.uint8), root=root)
         tensor.copy_(content)
 
 
 def share_named_tensors(comm: Communicator, tensors: Mapping[str, Tensor], root: int = 0) -> dict[str, Tensor]:
-    """Return `root`'s `tensors` on the CPU of every rank. The others need not know names or shapes. Collective."""
+    """Return `root`'s `tensors` as CPU tensors on every rank. Only `root` needs their names and shapes. Collective."""
     layout = [[name, str(x.dtype).removeprefix("torch."), list(x.shape)] for name, x in tensors.items()]
     shared = {}
     for name, dtype, shape in json.loads(share_text(comm, json.dumps(layout), root)):
@@ -34,15 +34,15 @@ def share_named_tensors(comm: Communicator, tensors: Mapping[str, Tensor], root:
 
 
 def gather_all(comm: Communicator, record: Any) -> list[Any]:
-    """Every rank's `record`, as JSON carries it, on every rank. Collective."""
+    """Return the list of all ranks' `record` on every rank, after a round trip through JSON. Collective."""
     records: list[Any] = json.loads(share_text(comm, json.dumps(comm.gather(record))))
     return records
 
 
 def concatenated(comm: Communicator, rows: Tensor) -> Tensor:
-    """Every rank's `rows` [n, …], which may differ in n and dtype, on every rank. Collective."""
-    told = gather_all(comm, [len(rows), str(rows.dtype).removeprefix("torch.")])
-    parts = [torch.empty(count, *rows.shape[1:], dtype=getattr(torch, dtype)) for count, dtype in told]
+    """Return the concatenation of all ranks' `rows` [n, …] on every rank. n and dtype may differ. Collective."""
+    layouts = gather_all(comm, [len(rows), str(rows.dtype).removeprefix("torch.")])
+    parts = [torch.empty(count, *rows.shape[1:], dtype=getattr(torch, dtype)) for count, dtype in layouts]
     parts[comm.rank].copy_(rows)
     for rank, part in enumerate(parts):
         share_tensors(comm, [part], rank)
@@ -50,7 +50,7 @@ def concatenated(comm: Communicator, rows: Tensor) -> Tensor:
 
 
 def share_text(comm: Communicator, text: str, root: int = 0) -> str:
-    """Return `root`'s `text` on every rank. Collective; what the others give is ignored."""
+    """Return `root`'s `text` on every rank. The other ranks' `text` is ignored. Collective."""
     content = text.encode()
     length = torch.tensor([len(content)])
     comm.broadcast(length, root=root)

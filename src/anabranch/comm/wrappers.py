@@ -1,4 +1,4 @@
-"""Communicators around a communicator."""
+"""The base class for communicator wrappers, and a wrapper that counts operations."""
 
 from abc import ABC, abstractmethod
 from collections import Counter
@@ -13,7 +13,7 @@ from anabranch.comm.base import Communicator, Feature, Json, Op, Request, Spent,
 
 
 class Around(ABC):
-    """A communicator that hands on to the one which it wraps what has no tensor in it."""
+    """A base class for communicator wrappers that forwards every operation that takes no tensor."""
 
     rank: int
     size: int
@@ -25,65 +25,83 @@ class Around(ABC):
 
     @abstractmethod
     def _wrap(self, comm: Communicator) -> Self:
-        """The same around another communicator."""
+        """Return a wrapper of the same kind and configuration around `comm`."""
 
     def barrier(self) -> None:
-        """See `Communicator.barrier`."""
+        """Block until all ranks have called `barrier`."""
         self._comm.barrier()
 
     def split(self, color: int | None, key: int = 0) -> Self | None:
-        """See `Communicator.split`."""
-        part = self._comm.split(color, key)
-        return None if part is None else self._wrap(part)
+        """Split the ranks by `color`, and return this rank's new communicator, wrapped. See `Communicator.split`."""
+        subgroup = self._comm.split(color, key)
+        return None if subgroup is None else self._wrap(subgroup)
 
     def alone(self) -> Self:
-        """See `Communicator.alone`."""
+        """Return a wrapped communicator that contains only this rank."""
         return self._wrap(self._comm.alone())
 
     def failed(self) -> frozenset[int]:
-        """See `Communicator.failed`."""
+        """Return the ranks that are known to have failed."""
         return self._comm.failed()
 
     def shrink(self) -> Self:
-        """See `Communicator.shrink`."""
+        """Return a wrapped communicator of the surviving ranks."""
         return self._wrap(self._comm.shrink())
 
-    def of_node(self) -> Self:
-        """See `anabranch.comm.base`."""
+    def split_by_node(self) -> Self:
+        """Return a wrapped communicator of the ranks that can share memory with this rank. Collective."""
         return self._wrap(base.of_node(self._comm))
 
+    def of_node(self) -> Self:  # deprecated
+        """Call `split_by_node`, of which this is a deprecated alias."""
+        return self.split_by_node()
+
     def gather(self, record: Json, root: int = 0) -> list[Json] | None:
-        """See `Communicator.gather`."""
+        """Return every rank's `record` in rank order on `root`, and None on the other ranks."""
         return self._comm.gather(record, root)
 
     def clock(self) -> float:
-        """See `Communicator.clock`."""
+        """Return the seconds since the backend started."""
         return self._comm.clock()
 
     @property
-    def spent(self) -> Callable[[], Spent] | None:
-        """See `anabranch.comm.base`."""
+    def time_spent(self) -> Callable[[], Spent] | None:
+        """A function that reports this rank's working and waiting time, or None if the backend does not measure it."""
         return base.time_spent(self._comm)
 
     @property
-    def offstage(self) -> Self:
-        """See `anabranch.comm.base`."""
+    def spent(  # deprecated
+        self,
+    ) -> Callable[[], Spent] | None:
+        """Deprecated alias of `time_spent`."""
+        return self.time_spent
+
+    @property
+    def untimed(self) -> Self:
+        """A wrapped communicator of the same ranks whose messages take no virtual time."""
         return self._wrap(base.offstage(self._comm))
 
     @property
+    def offstage(self) -> Self:  # deprecated
+        """Deprecated alias of `untimed`."""
+        return self.untimed
+
+    @property
     def virtual_time(self) -> VirtualTime | None:
-        """See `anabranch.comm.base`."""
+        """The virtual clock of this rank, or None if the backend runs in real time."""
         return base.virtual_time(self._comm)
 
 
 class Counting(Around):
-    """Counts a rank's operations, and is otherwise the communicator that it wraps.
+    """A communicator wrapper that counts this rank's operations and their bytes.
 
-    `calls` and `nbytes` map an operation's name ("allreduce", "get", …) to how often it was called and how many bytes
-    this rank gave to it or, of those that only receive or get, took. The counts are the algorithm's, the same in every
-    world, whatever a transport makes of them. A call counts when it begins, also if it then fails. The communicators of
-    `split`, `shrink`, `alone` and `offstage` add to the same counts, so that one pair of counters holds all that a
-    strategy did. Making one by `alone` is free, and so is asking who has `failed`: they are not counted.
+    The counts describe the algorithm rather than the transport, so they are the same on every backend. A call is
+    counted when it starts, even if it then fails. Communicators from `split`, `shrink`, `alone` and `untimed` share the
+    counters, which therefore cover everything that a strategy does. Calls to `alone` and `failed` are not counted.
+
+    Attributes:
+        calls: Number of calls by operation name, such as "allreduce" or "get".
+        nbytes: Bytes that this rank passed in, by operation name. For receives and gets, the bytes received.
     """
 
     def __init__(self, comm: Communicator) -> None:
@@ -92,75 +110,75 @@ class Counting(Around):
         self.nbytes: Counter[str] = Counter()
 
     def allreduce(self, x: Tensor, op: Op = "sum") -> None:
-        """See `Communicator.allreduce`."""
+        """Count the call, and reduce `x` over all ranks in place."""
         self._count("allreduce", x.nbytes)
         self._comm.allreduce(x, op)
 
     def allgather(self, x: Tensor, out: Tensor) -> None:
-        """See `Communicator.allgather`."""
+        """Count the call, and concatenate every rank's `x` into `out`."""
         self._count("allgather", x.nbytes)
         self._comm.allgather(x, out)
 
     def broadcast(self, x: Tensor, root: int) -> None:
-        """See `Communicator.broadcast`."""
+        """Count the call, and overwrite `x` on every rank with the value on `root`."""
         self._count("broadcast", x.nbytes)
         self._comm.broadcast(x, root)
 
     def send(self, x: Tensor, to: int, tag: int = 0) -> None:
-        """See `Communicator.send`."""
+        """Count the call, and send `x` to rank `to`."""
         self._count("send", x.nbytes)
         self._comm.send(x, to, tag)
 
     def recv(self, out: Tensor, source: int | None = None, tag: int = 0, timeout: float | None = None) -> int:
-        """See `Communicator.recv`. Counts what has come: a timeout is a call of 0 bytes."""
+        """Count the call, receive into `out`, and return the sender's rank. A timeout counts as a call of 0 bytes."""
         self._count("recv", 0)
         sender = self._comm.recv(out, source, tag, timeout)
         self.nbytes["recv"] += out.nbytes
         return sender
 
     def isend(self, x: Tensor, to: int, tag: int = 0) -> Request:
-        """See `Communicator.isend`."""
+        """Count the call, and start a non-blocking send of `x` to rank `to`."""
         self._count("isend", x.nbytes)
         return self._comm.isend(x, to, tag)
 
     def irecv(self, out: Tensor, source: int, tag: int = 0) -> Request:
-        """See `Communicator.irecv`. Counts what is to come when it begins."""
+        """Count the call and the expected bytes, and start a non-blocking receive into `out`."""
         self._count("irecv", out.nbytes)
         return self._comm.irecv(out, source, tag)
 
     def shared(self, local: Tensor) -> AbstractContextManager[Tensor]:
-        """See `Communicator.shared`. What is read and written there is not counted."""
+        """Count the call, and open shared memory. Reads and writes of that memory are not counted."""
         self._count("shared", local.nbytes)
         return self._comm.shared(local)
 
     def window(self, local: Tensor) -> AbstractContextManager[Window]:
-        """See `Communicator.window`. The window's operations are counted too."""
+        """Count the call, and open a window whose operations are counted too."""
         self._count("window", local.nbytes)
         return self._window(local)
 
     def barrier(self) -> None:
-        """See `Communicator.barrier`."""
+        """Count the call, and block until all ranks have called `barrier`."""
         self._count("barrier", 0)
         super().barrier()
 
     def split(self, color: int | None, key: int = 0) -> Self | None:
-        """See `Communicator.split`."""
+        """Count the call, and split the ranks by `color`. The new communicator shares the counters."""
         self._count("split", 0)
         return super().split(color, key)
 
     def shrink(self) -> Self:
-        """See `Communicator.shrink`."""
+        """Count the call, and return a communicator of the surviving ranks that shares the counters."""
         self._count("shrink", 0)
         return super().shrink()
 
     def gather(self, record: Json, root: int = 0) -> list[Json] | None:
-        """See `Communicator.gather`."""
+        """Count the call and the record's JSON bytes, and gather every rank's `record` on `root`."""
         self._count("gather", len(checks.encode(record)))
         return super().gather(record, root)
 
     @property
     def reads_gpus(self) -> bool:
-        """See `anabranch.comm.base`."""
+        """Whether the wrapped communicator accepts GPU tensors in messages and collectives."""
         return base.reads_gpus(self._comm)
 
     def _count(self, operation: str, size: int) -> None:
@@ -179,7 +197,7 @@ class Counting(Around):
 
 
 class _CountingWindow:
-    """A window whose operations its communicator counts."""
+    """A window wrapper that adds its operations to the counters of a `Counting` communicator."""
 
     def __init__(self, window: Window, counting: Counting) -> None:
         self._window = window

@@ -1,6 +1,10 @@
 """Optimizers, schedules and line searches on flat tensors."""
 
-from anabranch.optim.line_search import Directions, minimise
+from anabranch.optim.line_search import (
+    Directions,
+    minimise,  # deprecated
+    minimize,
+)
 from anabranch.optim.rule import (
     DEFAULT_RULE,
     WEIGHT_DECAY,
@@ -12,7 +16,8 @@ from anabranch.optim.rule import (
     Schedule,
     Shapes,
     clip,
-    length_of_parts,
+    compute_total_norm,
+    length_of_parts,  # deprecated
 )
 
 __all__ = [
@@ -27,6 +32,8 @@ __all__ = [
     "Schedule",
     "Shapes",
     "clip",
-    "length_of_parts",
-    "minimise",
+    "compute_total_norm",
+    "length_of_parts",  # deprecated
+    "minimise",  # deprecated
+    "minimize",
 ]

@@ -13,200 +13,198 @@ from torch import Tensor
 from anabranch.optim.line_search import check_gradient
 from anabranch.utils.global_state import exclusive
 
-# Vectors by name, wherever they lie: the two operations that directions and searches are made of.
-#
-# Each is one message to every shard of a parameter server, so what can be asked at once is.
-
-
 Terms = Mapping[str, float]
-"""A linear combination: names and their factors."""
+"""A linear combination of named vectors, as a mapping from name to coefficient."""
 
 
 class Vectors(Protocol):
-    """Named vectors of one length. A name stands for zeros until something is written to it."""
+    """A store of named vectors of equal length, which may be sharded over parameter servers.
+
+    A vector is zero until it is first written. Each call costs one message per shard, so callers batch their requests.
+    """
 
     def dots(self, pairs: Sequence[tuple[str, str]]) -> list[float]:
-        """The inner product of each pair."""
+        """Return the dot product of each pair of named vectors."""
         ...
 
     def combine(self, name: str, terms: Terms) -> None:
-        """Write Σ factor · vector to `name`, which may be among them."""
+        """Set the vector `name` to the linear combination `terms`, which may include `name` itself."""
         ...
 
 
 class OneTensor:
-    """All of every vector [P], in this process.
+    """A store of named vectors [P] that are held unsharded in this process.
 
     Args:
-        given: vectors that are to be changed in place, by their names.
+        initial: Initial vectors by name, which are updated in place.
     """
 
-    def __init__(self, given: Mapping[str, Tensor]) -> None:
-        self._all = dict(given)
-        self._like = next(iter(self._all.values()))
+    def __init__(self, initial: Mapping[str, Tensor]) -> None:
+        self._tensors = dict(initial)
+        self._like = next(iter(self._tensors.values()))
 
     def dots(self, pairs: Sequence[tuple[str, str]]) -> list[float]:
-        """See `Vectors`. Summed in float64, whose products of float32 are exact."""
-        return [float(torch.dot(self[one].double(), self[other].double())) for one, other in pairs]
+        """Return the dot product of each pair of named vectors, in float64, where float32 products are exact."""
+        return [float(torch.dot(self[left].double(), self[right].double())) for left, right in pairs]
 
     def combine(self, name: str, terms: Terms) -> None:
-        """See `Vectors`. Terms are added in their order."""
+        """Set the vector `name` to the linear combination `terms`, adding the terms in order."""
         total = torch.zeros_like(self._like)
         for term, factor in terms.items():
             total.add_(self[term], alpha=factor)
         self[name].copy_(total)
 
     def __getitem__(self, name: str) -> Tensor:
-        """The vector [P] of that name."""
-        if name not in self._all:
-            self._all[name] = torch.zeros_like(self._like)
-        return self._all[name]
+        """Return the vector [P] called `name`, creating it as zeros if necessary."""
+        if name not in self._tensors:
+            self._tensors[name] = torch.zeros_like(self._like)
+        return self._tensors[name]
 
 
-# Where a search goes: limited-memory BFGS, and conjugate gradients.
-#
-# Nocedal & Wright 2006, "Numerical optimization", algorithm 7.4 (the two-loop recursion) and equation 5.45 with 5.46
-# (Polak-Ribière, begun anew where it would turn back). The recursion never leaves the span of the gradient and the
-# pairs, so it is done on coefficients, from inner products alone (Chen, Wang & Zhou 2014, "Large-scale L-BFGS using
-# MapReduce"): two messages to the shards instead of about 4 m.
-
-
-GRADIENT, BEFORE = "g", "g before"  # names of the gradient, and of that at the last point
+GRADIENT, BEFORE = "g", "g before"  # Vector names of the current and the previous gradient.
 DIRECTION = "d"
-CURVATURE = 1e-8  # least s·y / (|s| |y|) of a pair: below it the cost does not curve upwards along s
+CURVATURE = 1e-8  # Minimum s·y / (|s| |y|) of an L-BFGS pair. Below it, the loss has no positive curvature along s.
 
 
 class Direction(Protocol):
-    """Finds directions of descent, one after another."""
+    """A method for choosing successive descent directions, such as L-BFGS."""
 
     def terms(self, vectors: Vectors) -> Terms:
-        """The next direction, as a combination of what `vectors` hold."""
+        """Return the next search direction as a linear combination of the stored `vectors`."""
         ...
 
     def moved(self, vectors: Vectors, length: float) -> None:
-        """The point has moved by `length` · d, from where the gradient was that of BEFORE."""
+        """Update the state after a step of `length` along `DIRECTION`, using the new and the previous gradient."""
         ...
 
     def forget(self) -> None:
-        """Begin anew, as after a search that found nothing."""
+        """Discard the history, for example after a failed line search."""
         ...
 
 
 @dataclass
 class LimitedMemory:
-    """L-BFGS.
+    """L-BFGS search directions, computed from dot products only.
 
-    A pair along which the gradient does not grow would make the matrix indefinite. It is left out or, `damped` (Powell
-    1978), mixed with s until it grows enough.
+    This is the two-loop recursion of Nocedal & Wright 2006, "Numerical optimization", Algorithm 7.4. It stays in the
+    span of the gradient and the stored pairs, so it runs on coefficients (Chen, Wang & Zhou 2014, "Large-scale L-BFGS
+    using MapReduce"). That takes two messages per shard instead of about 4 m.
+
+    A pair without positive curvature would make the Hessian approximation indefinite. It is skipped or, with `damped`,
+    y is mixed with s until the curvature is sufficient (Powell 1978).
 
     Attributes:
-        history: the most pairs (s, y) of moves and changes of the gradient, m in the literature.
-        damped: what becomes of pairs without curvature.
-        skipped: how many were left out.
+        history: Maximum number of stored pairs (s, y) of steps and gradient differences, m in the literature.
+        damped: Whether to damp pairs with insufficient curvature instead of skipping them.
+        skipped: Number of pairs skipped so far.
     """
 
     history: int = 10
     damped: bool = False
     skipped: int = 0
-    _places: list[int] = field(default_factory=list)  # of the pairs, from the oldest
+    _slots: list[int] = field(default_factory=list)  # Storage slots of the pairs, oldest first.
 
     def terms(self, vectors: Vectors) -> Terms:
-        """-H g, by the two loops; -g without pairs."""
-        moves, changes = ([f"{kind}{place}" for place in self._places] for kind in "sy")
-        basis = [*moves, *changes, GRADIENT]
-        pairs = [(one, other) for at, one in enumerate(basis) for other in basis[at:]]
+        """Return the direction -H g from the two-loop recursion, or -g if no pairs are stored."""
+        steps, changes = ([f"{kind}{slot}" for slot in self._slots] for kind in "sy")
+        basis = [*steps, *changes, GRADIENT]
+        pairs = [(left, right) for index, left in enumerate(basis) for right in basis[index:]]
         products = np.zeros((len(basis), len(basis)))
         products[np.triu_indices(len(basis))] = vectors.dots(pairs)
         products += np.triu(products, 1).T
-        return dict(zip(basis, _two_loops(products, len(moves)), strict=True))
+        return dict(zip(basis, _two_loop_recursion(products, len(steps)), strict=True))
 
     def moved(self, vectors: Vectors, length: float) -> None:
-        """Keep the pair, if the gradient has grown along it."""
-        free = set(range(self.history + 1)) - set(self._places)
-        place = min(free)
-        s, y = f"s{place}", f"y{place}"
+        """Store the pair (s, y) of the last step if it has positive curvature or can be damped."""
+        free = set(range(self.history + 1)) - set(self._slots)
+        slot = min(free)
+        s, y = f"s{slot}", f"y{slot}"
         vectors.combine(s, {DIRECTION: length})
         vectors.combine(y, {GRADIENT: 1.0, BEFORE: -1.0})
         ss, sy, yy = vectors.dots([(s, s), (s, y), (y, y)])
-        least = CURVATURE * (ss * yy) ** 0.5
+        min_curvature = CURVATURE * (ss * yy) ** 0.5
         if self.damped and ss > 0 and sy < 0.2 * ss:
-            share = 0.8 * ss / (ss - sy)
-            vectors.combine(y, {y: share, s: 1 - share})  # now s·y = 0.2 s·s, with the identity for Powell's matrix
-        elif not sy > least:
+            theta = 0.8 * ss / (ss - sy)
+            # This gives s·y = 0.2 s·s, which is Powell's damping with the identity as the matrix.
+            vectors.combine(y, {y: theta, s: 1 - theta})
+        elif not sy > min_curvature:
             self.skipped += 1
             return
-        self._places = [*self._places, place][-self.history :]
+        self._slots = [*self._slots, slot][-self.history :]
 
     def forget(self) -> None:
-        """No pairs."""
-        self._places = []
+        """Discard all stored pairs."""
+        self._slots = []
 
 
-def _two_loops(products: np.ndarray, m: int) -> list[float]:
-    """The coefficients of -H g over [s 1 … s m, y 1 … y m, g], from the inner `products` of these."""
-    found = np.zeros(2 * m + 1)
-    found[-1] = -1.0
+def _two_loop_recursion(products: np.ndarray, m: int) -> list[float]:
+    """Return the coefficients of -H g in the basis [s_1 … s_m, y_1 … y_m, g], given its Gram matrix `products`."""
+    coefficients = np.zeros(2 * m + 1)
+    coefficients[-1] = -1.0
     alphas = np.zeros(m)
     for i in reversed(range(m)):
-        alphas[i] = products[i] @ found / products[i, m + i]
-        found[m + i] -= alphas[i]
+        alphas[i] = products[i] @ coefficients / products[i, m + i]
+        coefficients[m + i] -= alphas[i]
     if m:
-        found *= products[m - 1, 2 * m - 1] / products[2 * m - 1, 2 * m - 1]  # γ = s·y / y·y of the last pair
+        coefficients *= products[m - 1, 2 * m - 1] / products[2 * m - 1, 2 * m - 1]  # γ = s·y / y·y of the last pair
     for i in range(m):
-        found[i] += alphas[i] - products[m + i] @ found / products[i, m + i]
-    return [float(each) for each in found]
+        coefficients[i] += alphas[i] - products[m + i] @ coefficients / products[i, m + i]
+    return [float(coefficient) for coefficient in coefficients]
 
 
 @dataclass
 class ConjugateGradients:
-    """Polak & Ribière's, with β = max(0, g·(g - g before) / g before·g before)."""
+    """Polak-Ribière conjugate gradient directions, with β = max(0, g·(g - g_prev) / g_prev·g_prev).
+
+    See Nocedal & Wright 2006, "Numerical optimization", equations 5.45 and 5.46.
+    """
 
     _beta: float = 0.0
 
     def terms(self, vectors: Vectors) -> Terms:
-        """-g + β d, or -g where that would lead upwards."""
+        """Return the direction -g + β d, or -g if that is not a descent direction."""
         if self._beta:
-            steepest, along = vectors.dots([(GRADIENT, GRADIENT), (GRADIENT, DIRECTION)])
-            if self._beta * along < steepest:
+            gg, gd = vectors.dots([(GRADIENT, GRADIENT), (GRADIENT, DIRECTION)])
+            if self._beta * gd < gg:
                 return {GRADIENT: -1.0, DIRECTION: self._beta}
         return {GRADIENT: -1.0}
 
-    def moved(self, vectors: Vectors, length: float) -> None:  # noqa: ARG002 - the vectors say it all
-        """Find β, while both gradients are there."""
-        now, change, before = vectors.dots([(GRADIENT, GRADIENT), (GRADIENT, BEFORE), (BEFORE, BEFORE)])
-        self._beta = max(0.0, (now - change) / before)
+    def moved(self, vectors: Vectors, length: float) -> None:  # noqa: ARG002
+        """Compute β while the current and the previous gradient are both stored."""
+        gg, g_previous, previous_previous = vectors.dots([(GRADIENT, GRADIENT), (GRADIENT, BEFORE), (BEFORE, BEFORE)])
+        self._beta = max(0.0, (gg - g_previous) / previous_previous)
 
     def forget(self) -> None:
-        """Begin with the gradient."""
+        """Restart from the steepest descent direction."""
         self._beta = 0.0
 
 
 Along = Callable[[float], tuple[float, float]]
-"""The cost at a length along the direction, and its slope there."""
+"""A function that maps a step size along the search direction to the loss and its directional derivative."""
 
 
 class Search(Protocol):
-    """Looks for a length that lowers the cost."""
+    """A line search, which looks for a step size that lowers the loss."""
 
     def length(self, along: Along, cost: float, slope: float) -> float | None:
-        """A length, of which 1 is tried first; None: none was found.
+        """Return a step size that lowers the loss, trying 1 first, or None if none is found.
 
         Args:
-            along: the cost as a function of the length.
-            cost: at 0.
-            slope: at 0, below 0.
+            along: Function that returns the loss and its slope at a step size.
+            cost: Loss at step size 0.
+            slope: Slope at step size 0, which must be negative.
         """
         ...
 
 
 @dataclass(frozen=True)
 class StrongWolfe:
-    """Algorithms 3.5 and 3.6 of Nocedal & Wright 2006, by scipy: the cost falls enough, and the slope has flattened.
+    """SciPy's line search for the strong Wolfe conditions (Nocedal & Wright 2006, Algorithms 3.5 and 3.6).
 
     Attributes:
-        most: asks for the cost at most about so many times.
-        flat: the slope that may remain, as a part of the first. Conjugate gradients want 0.1, and less than 1/2 to be
-            sure that the next direction descends.
+        max_iterations: Approximate limit on the number of loss evaluations.
+        c2: Largest accepted slope magnitude, as a fraction of the initial one. Conjugate gradients work best with 0.1,
+            and need less than 1/2 to guarantee that the next direction is a descent direction.
     """
 
     most: int = 10
@@ -214,20 +212,20 @@ class StrongWolfe:
 
     def length(self, along: Along, cost: float, slope: float) -> float | None:
         import numpy as np
-        from scipy import optimize  # it takes half a second, for which other rules of updating have no use
+        from scipy import optimize  # Imported lazily: it takes half a second and other optimizers do not need it.
 
-        known: dict[float, tuple[float, float]] = {}
+        cache: dict[float, tuple[float, float]] = {}
 
-        def at(length: float) -> tuple[float, float]:
-            if length not in known:
-                known[length] = along(length)
-            return known[length]
+        def evaluate(length: float) -> tuple[float, float]:
+            if length not in cache:
+                cache[length] = along(length)
+            return cache[length]
 
         with exclusive(warnings.catch_warnings()):
-            warnings.simplefilter("ignore", RuntimeWarning)  # that nothing was found is what None says
-            found = optimize.line_search(
-                lambda x: at(float(x[0]))[0],
-                lambda x: np.array([at(float(x[0]))[1]]),
+            warnings.simplefilter("ignore", RuntimeWarning)  # A failed search is handled below.
+            result = optimize.line_search(
+                lambda x: evaluate(float(x[0]))[0],
+                lambda x: np.array([evaluate(float(x[0]))[1]]),
                 np.zeros(1),
                 np.ones(1),
                 np.array([slope]),
@@ -235,19 +233,19 @@ class StrongWolfe:
                 c2=self.flat,
                 maxiter=self.most,
             )
-        if found[0] is not None:
-            return float(found[0])
-        lower = {length: value for length, (value, _) in known.items() if value < cost}
+        if result[0] is not None:
+            return float(result[0])
+        lower = {length: value for length, (value, _) in cache.items() if value < cost}
         return min(lower, key=lambda length: lower[length], default=None)
 
 
 @dataclass(frozen=True)
 class Backtracking:
-    """Half the length until the cost falls by a part of what the slope promises (Armijo): few costs are asked for.
+    """A line search that halves the step size until the Armijo condition holds. It needs few loss evaluations.
 
     Attributes:
-        part: of the promise.
-        most: lengths that are tried.
+        c1: Required decrease of the loss, as a fraction of the decrease that the slope predicts.
+        max_iterations: Maximum number of step sizes to try.
     """
 
     part: float = 1e-4
@@ -263,80 +261,78 @@ class Backtracking:
         return None
 
 
-POINT, START = "w", "w before"  # names of the point, and of where a search along a direction began
+POINT, START = "w", "w before"  # Vector names of the current weights and of the line search's starting point.
 
 Evaluate = Callable[[], float]
-"""The cost at the vector POINT; it writes the gradient there to GRADIENT."""
+"""A function that returns the loss at the vector `POINT` and writes its gradient to `GRADIENT`."""
 
 
 class Minimiser:
-    """Moves the vector POINT.
+    """A full-batch minimizer that updates the weight vector `POINT` with one line search per step.
 
     Args:
-        vectors: hold it, and all else.
-        evaluate: the cost.
-        direction: where to go.
-        search: how far.
+        vectors: Store for the weights and all work vectors.
+        evaluate: Function that computes the loss and the gradient.
+        direction: Method that chooses the search direction.
+        search: Line search that chooses the step size.
 
     Attributes:
-        cost: at the point; None before the first step.
+        cost: Loss at the current weights, or None before the first step.
     """
 
     def __init__(self, vectors: Vectors, evaluate: Evaluate, direction: Direction, search: Search) -> None:
         self.cost: float | None = None
         self._vectors, self._evaluate = vectors, evaluate
         self._direction, self._search = direction, search
-        self._at = 0.0  # where along the direction the cost was last asked for
-        self._steep = True  # whether the direction is the gradient's
+        self._last_step_size = 0.0  # The step size at which the loss was last evaluated.
+        self._is_steepest = True
 
     def step(self, *, anew: bool = False) -> bool:
-        """Make a step; whether the point has moved.
+        """Take one line-search step, and return whether the weights changed.
 
-        Where it has not, the next step goes along the gradient; where that did not help either, there is no more to do.
-
-        Args:
-            anew: the cost is another function now, of other examples, say.
+        After a failed step, the next one uses steepest descent. If that fails too, no further progress is possible.
+        Set `reevaluate` to recompute the loss first if the objective has changed, for example with a new batch.
         """
         vectors = self._vectors
         if self.cost is None or anew:
             self.cost = self._evaluate()
         vectors.combine(START, {POINT: 1.0})
         vectors.combine(BEFORE, {GRADIENT: 1.0})
-        slope = self._aim()
+        slope = self._set_direction()
         check_gradient(self.cost, finite=math.isfinite(slope))
-        if slope >= 0:  # nothing descends from here: the gradient is zero
+        if slope >= 0:  # The gradient is zero, so there is no descent direction.
             return False
-        length = self._search.length(self._along, self.cost, slope)
+        length = self._search.length(self._evaluate_step, self.cost, slope)
         if length is None:
             vectors.combine(POINT, {START: 1.0})
             vectors.combine(GRADIENT, {BEFORE: 1.0})
             self._direction.forget()
             return False
-        if length != self._at:
-            self._along(length)
+        if length != self._last_step_size:
+            self._evaluate_step(length)
         self._direction.moved(vectors, length)
-        self.cost = self._found
+        self.cost = self._last_cost
         return True
 
     @property
     def is_steepest(self) -> bool:
-        """Whether the last step went along the gradient."""
-        return self._steep
+        """Whether the last step used the steepest descent direction."""
+        return self._is_steepest
 
-    def _aim(self) -> float:
-        """Write the direction; the slope along it."""
+    def _set_direction(self) -> float:
+        """Store the next search direction in `DIRECTION`, and return the slope of the loss along it."""
         vectors = self._vectors
         terms = self._direction.terms(vectors)
-        self._steep = set(terms) == {GRADIENT}
-        if self._steep:  # which has no length of its own
+        self._is_steepest = set(terms) == {GRADIENT}
+        if self._is_steepest:  # The gradient has no natural step size, so its norm is limited to 1.
             size = vectors.dots([(GRADIENT, GRADIENT)])[0] ** 0.5
             terms = {GRADIENT: -1 / max(size, 1.0)}
         vectors.combine(DIRECTION, terms)
         return vectors.dots([(GRADIENT, DIRECTION)])[0]
 
-    def _along(self, length: float) -> tuple[float, float]:
+    def _evaluate_step(self, length: float) -> tuple[float, float]:
         self._vectors.combine(POINT, {START: 1.0, DIRECTION: length})
-        self._at, self._found = length, self._evaluate()
+        self._last_step_size, self._last_cost = length, self._evaluate()
         slope = self._vectors.dots([(GRADIENT, DIRECTION)])[0]
-        check_gradient(self._found, finite=math.isfinite(slope))
-        return self._found, slope
+        check_gradient(self._last_cost, finite=math.isfinite(slope))
+        return self._last_cost, slope

@@ -1,7 +1,7 @@
-"""Minimising a smooth cost by steps whose length a search along the line finds: scipy's, on a flat tensor.
+"""Minimization of a smooth loss over a flat tensor with SciPy's line search.
 
-Nocedal & Wright 2006, "Numerical optimization": strong Wolfe conditions (algorithms 3.5 and 3.6), along the gradient or
-along conjugate directions (Polak-Ribière, equation 5.45). A search asks for the cost several times an iteration.
+See Nocedal & Wright 2006, "Numerical optimization": strong Wolfe conditions (Algorithms 3.5 and 3.6), along the
+gradient or along conjugate directions (Polak-Ribière, equation 5.45). Each iteration evaluates the loss several times.
 """
 
 import math
@@ -19,100 +19,109 @@ from anabranch.utils.global_state import exclusive
 
 Directions = Literal["gradient", "conjugate-gradient"]
 Cost = Callable[[], tuple[float, Tensor]]
-"""The cost at the weights as they are, and its gradient [P], which the next call may overwrite."""
+"""A closure that returns the loss at the current weights and its gradient [P], which the next call may overwrite."""
 
 _Vector = NDArray[np.float64]
 
 
-def minimise(cost: Cost, weights: Tensor, iterations: int, directions: Directions) -> list[float]:
-    """Take at most `iterations` steps from `weights` [P], in place; the cost before each of them.
+def minimize(cost: Cost, weights: Tensor, iterations: int, directions: Directions) -> list[float]:
+    """Update `weights` in place with up to `iterations` line-search steps, and return the loss before each step.
 
-    It ends before where no step along the line lowers the cost. The search is in float64, whatever the weights are.
+    The search stops early if no step lowers the loss. It runs in float64, whatever the dtype of the weights.
+
+    Args:
+        cost: Closure that returns the loss and its gradient [P] at the current value of `weights`.
+        weights: Flat parameter tensor [P].
+        iterations: Maximum number of steps.
+        directions: "gradient" for steepest descent, or "conjugate-gradient".
 
     Raises:
-        UsageError: the weights are a meta tensor, which has no cost, or there are no such directions.
-        DivergedError: as `check_gradient`.
+        UsageError: If `weights` is a meta tensor, or `directions` is unknown.
+        DivergedError: If the gradient is infinite or NaN at a point where the loss is finite.
     """
     if weights.is_meta:
-        raise UsageError(f"a line search depends on what it finds: leave out {flag('timing_only')}.")
+        raise UsageError(f"A line search needs actual loss values to choose its steps. Remove {flag('timing_only')}.")
     if directions not in get_args(Directions):
-        raise UsageError(f"a line search goes along {' or '.join(get_args(Directions))}, not {directions}.")
-    asked = _Asked(cost, weights)
-    descend = _steepest if directions == "gradient" else _conjugate
-    end, costs = descend(asked, weights.detach().double().cpu().numpy().copy(), iterations)
+        raise UsageError(f"Unknown line search direction '{directions}'. Use {' or '.join(get_args(Directions))}.")
+    objective = _CachedObjective(cost, weights)
+    descend = _run_steepest_descent if directions == "gradient" else _run_conjugate_gradient
+    end, costs = descend(objective, weights.detach().double().cpu().numpy().copy(), iterations)
     weights.copy_(torch.from_numpy(end))
     return costs
 
 
-def check_gradient(cost: float, *, finite: bool) -> None:
-    """Reject a gradient that is not `finite` at a point whose `cost` is.
+minimise = minimize  # deprecated
 
-    A search would take it for a failed step and continue silently. A trial point with a non-finite cost is different:
-    the step was too long, and the search shortens it.
+
+def check_gradient(cost: float, *, finite: bool) -> None:
+    """Raise DivergedError if the gradient is not `finite` at a point where the loss `cost` is finite.
+
+    A line search would treat this as a failed step and continue silently. A non-finite loss is not an error: it means
+    that the trial step was too long, and the search shortens it.
     """
     if math.isfinite(cost) and not finite:
         raise DivergedError(
-            f"the gradient became infinite or NaN in a line search, at a loss of {cost:g}. Check the model and the "
+            f"The gradient became infinite or NaN in a line search, at a loss of {cost:g}. Check the model and the "
             "loss for operations without a finite derivative, such as the square root of 0."
         )
 
 
-class _Asked:
-    """A cost as a function of a vector; the last answer is kept, for scipy asks for cost and gradient in turn."""
+class _CachedObjective:
+    """The loss and gradient as functions of a NumPy vector, cached because SciPy requests them separately."""
 
     def __init__(self, cost: Cost, weights: Tensor) -> None:
-        self._ask, self._weights = cost, weights
-        self._where: _Vector | None = None
+        self._closure, self._weights = cost, weights
+        self._point: _Vector | None = None
         self._cost, self._gradient = 0.0, np.empty(0)
 
-    def cost(self, where: _Vector) -> float:
-        self._answer(where)
+    def cost(self, point: _Vector) -> float:
+        self._evaluate(point)
         return self._cost
 
-    def gradient(self, where: _Vector) -> _Vector:
-        self._answer(where)
+    def gradient(self, point: _Vector) -> _Vector:
+        self._evaluate(point)
         return self._gradient
 
-    def _answer(self, where: _Vector) -> None:
-        if self._where is not None and np.array_equal(where, self._where):
+    def _evaluate(self, point: _Vector) -> None:
+        if self._point is not None and np.array_equal(point, self._point):
             return
-        self._weights.copy_(torch.from_numpy(where))
-        cost, gradient = self._ask()
+        self._weights.copy_(torch.from_numpy(point))
+        cost, gradient = self._closure()
         self._cost = float(cost)
-        self._where, self._gradient = where.copy(), gradient.double().cpu().numpy().copy()
+        self._point, self._gradient = point.copy(), gradient.double().cpu().numpy().copy()
         check_gradient(self._cost, finite=bool(np.isfinite(self._gradient).all()))
 
 
-def _steepest(asked: _Asked, w: _Vector, iterations: int) -> tuple[_Vector, list[float]]:
-    from scipy import optimize  # it takes half a second, for which no other rule of updating has a use
+def _run_steepest_descent(objective: _CachedObjective, w: _Vector, iterations: int) -> tuple[_Vector, list[float]]:
+    from scipy import optimize  # Imported lazily, because it takes half a second and other optimizers do not need it.
 
     costs: list[float] = []
-    before: float | None = None  # the cost of the step before gives the first length to try
+    previous_cost: float | None = None  # SciPy derives the first trial step size from the previous loss.
     for _ in range(iterations):
-        now, gradient = asked.cost(w), asked.gradient(w)
+        cost, gradient = objective.cost(w), objective.gradient(w)
         with exclusive(warnings.catch_warnings()):
-            warnings.simplefilter("ignore", RuntimeWarning)  # what it has found instead is judged below
-            found: tuple[Any, ...] = optimize.line_search(
-                asked.cost, asked.gradient, w, -gradient, gradient, now, before
+            warnings.simplefilter("ignore", RuntimeWarning)  # A failed search is handled below.
+            result: tuple[Any, ...] = optimize.line_search(
+                objective.cost, objective.gradient, w, -gradient, gradient, cost, previous_cost
             )
-        costs.append(now)
-        length, lowest = found[0], found[3]
-        if length is None or not lowest < now:
+        costs.append(cost)
+        step_size, new_cost = result[0], result[3]
+        if step_size is None or not new_cost < cost:
             break
-        w, before = w - length * gradient, now
+        w, previous_cost = w - step_size * gradient, cost
     return w, costs
 
 
-def _conjugate(asked: _Asked, w: _Vector, iterations: int) -> tuple[_Vector, list[float]]:
-    from scipy import optimize  # as above
+def _run_conjugate_gradient(objective: _CachedObjective, w: _Vector, iterations: int) -> tuple[_Vector, list[float]]:
+    from scipy import optimize  # Imported lazily, because it takes half a second and other optimizers do not need it.
 
-    costs = [asked.cost(w)]
-    found = optimize.minimize(
-        asked.cost,
+    costs = [objective.cost(w)]
+    result = optimize.minimize(
+        objective.cost,
         w,
-        jac=asked.gradient,
+        jac=objective.gradient,
         method="CG",
         callback=lambda intermediate_result: costs.append(float(intermediate_result.fun)),
         options={"maxiter": iterations},
     )
-    return found.x, costs[: max(found.nit, 1)]
+    return result.x, costs[: max(result.nit, 1)]

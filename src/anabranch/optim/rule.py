@@ -1,4 +1,4 @@
-"""Update rules of torch.optim on one flat tensor, with schedules by the epoch."""
+"""Optimizer settings, and torch.optim optimizers over one flat tensor with per-epoch schedules."""
 
 import inspect
 import math
@@ -22,37 +22,55 @@ RuleName = Literal["sgd", "adagrad", "adam", "adamw"]
 Schedule = Literal["constant", "linear", "cosine"]
 Decay = Literal["all", "weights"]
 WEIGHT_DECAY = 0.01
-"""Of adamw, as torch has it."""
+"""The default weight decay of AdamW, the same as in torch."""
 Shapes = Sequence[torch.Size]
-"""Of the parameters that a flat tensor holds, in their order."""
+"""The shapes of the parameters in a flat tensor, in order."""
 Length = Callable[[Tensor], Tensor]
-"""Of a vector [P] like the weights, [], wherever all of it is."""
+"""A function that returns the scalar L2 norm of a flat vector [P], including any shards on other ranks."""
 OptimizerKind = TypeVar("OptimizerKind", bound=torch.optim.Optimizer)
 
 
 @dataclass(frozen=True)
 class Rule:
-    """An update rule and its schedule, as data.
+    """The settings of an optimizer and its learning rate schedule.
 
     Attributes:
-        name: which rule of torch.optim.
-        learning_rate: at the start.
-        momentum: of SGD; the other rules have their own.
-        early_momentum: until `early_epochs` have passed (Hinton's guide: 0.5 for five epochs, then 0.9).
-        early_epochs: length of that phase, in epochs.
-        schedule: course of the learning rate: constant, or falling to zero over `epochs` and staying there (linear,
-            cosine).
-        epochs: length of the schedule, in epochs; a rate that falls must be given one.
-        nesterov: whether SGD looks ahead by its momentum, as torch has it; nothing where that is 0.
-        beta_1: decay of the mean gradient of adam and adamw (Kingma & Ba 2015), which is their momentum.
-        beta_2: decay of their mean square.
-        epsilon: what they add to its root.
-        clip_norm: the greatest norm of a gradient; a longer one is scaled down to it, in place, before the update.
-            Who pushes gradients does so before.
-        warm_up: epochs in which the learning rate rises linearly, before the schedule begins.
-        decay: what the weight decay of adamw makes smaller: all parameters, or weights alone, those of two and more
-            dimensions.
-        weight_decay: by which part of themselves, for each unit of the learning rate (Loshchilov & Hutter 2019).
+        name: Optimizer from torch.optim: "sgd", "adagrad", "adam" or "adamw".
+        learning_rate: Base learning rate, which the warm-up and the schedule scale.
+        momentum: Momentum of SGD. The other optimizers ignore it.
+        early_momentum: Momentum of SGD in the first `early_epochs` epochs. Hinton's practical guide to training RBMs
+            uses 0.5 for five epochs, and then 0.9.
+        early_epochs: Number of epochs that use `early_momentum`.
+        schedule: Learning rate schedule. "linear" and "cosine" decay to zero over `epochs` and then stay at zero.
+        epochs: Length of the schedule in epochs, including the warm-up. Required unless the schedule is "constant".
+        nesterov: Whether SGD uses Nesterov momentum, as defined by torch. Ignored if `momentum` is 0.
+        beta_1: Decay rate of the first-moment estimate of Adam and AdamW (Kingma & Ba 2015).
+        beta_2: Decay rate of the second-moment estimate of Adam and AdamW.
+        epsilon: Term that Adam and AdamW add to the square root of the second moment.
+        clip_norm: Maximum gradient norm. A larger gradient is scaled down in place before the update. Workers that push
+            gradients to a server clip them before pushing.
+        warm_up: Number of epochs in which the learning rate rises linearly, before the schedule starts.
+        decay: Parameters that AdamW's weight decay applies to: "all", or "weights" (two or more dimensions).
+        weight_decay: Decoupled weight decay of AdamW (Loshchilov & Hutter 2019). Each step shrinks the parameters by
+            this fraction times the learning rate.
+
+    Raises:
+        UsageError: If a setting is unknown or out of range.
+
+    Example:
+        Pass a rule to a strategy, as in `anabranch.Allreduce(rule)`, or build an optimizer from it:
+
+        >>> import torch
+        >>> from anabranch.optim import Rule
+        >>> rule = Rule("sgd", learning_rate=0.5, schedule="linear", epochs=2)
+        >>> weights = torch.ones(2)
+        >>> optimizer = rule.build(weights)
+        >>> optimizer.step(torch.tensor([1.0, -1.0]))
+        >>> weights.tolist()
+        [0.5, 1.5]
+        >>> optimizer.advance(epoch=1)
+        >>> optimizer.learning_rate
+        0.25
     """
 
     name: RuleName = "sgd"
@@ -73,48 +91,56 @@ class Rule:
 
     def __post_init__(self) -> None:
         if self.name not in get_args(RuleName):
-            raise unknown_name("update rule", self.name, get_args(RuleName))
+            raise unknown_name("optimizer", self.name, get_args(RuleName))
         if self.schedule not in get_args(Schedule):
             raise unknown_name("schedule", self.schedule, get_args(Schedule))
         if self.schedule != "constant" and self.epochs is None:
-            raise UsageError(f"a {self.schedule} schedule falls to zero over some epochs: give Rule(…, epochs=…), too.")
+            raise UsageError(f"The {self.schedule} schedule requires a number of epochs. Pass Rule(..., epochs=N).")
         if not (math.isfinite(self.learning_rate) and self.learning_rate > 0):
-            raise UsageError(f"the learning rate must be a positive number, not {self.learning_rate}.")
+            raise UsageError(f"The learning rate must be a positive number, but got {self.learning_rate}.")
         for value in (self.momentum, self.early_momentum):
             if not 0 <= value < 1:
-                raise UsageError(f"momentum must lie in [0, 1), not {value}.")
+                raise UsageError(f"Momentum must be in [0, 1), but got {value}.")
         if not (0 <= self.beta_1 < 1 and 0 <= self.beta_2 < 1):
-            raise UsageError(f"beta_1 and beta_2 must lie in [0, 1), not {self.beta_1} and {self.beta_2}.")
+            raise UsageError(f"Adam's beta_1 and beta_2 must be in [0, 1), but got {self.beta_1} and {self.beta_2}.")
         if not (math.isfinite(self.epsilon) and self.epsilon > 0):
-            raise UsageError(f"epsilon must be a positive number, not {self.epsilon}.")
+            raise UsageError(f"Adam's epsilon must be a positive number, but got {self.epsilon}.")
         if self.early_epochs < 0:
-            raise UsageError(f"the early phase cannot last {self.early_epochs} epochs: use 0 or more.")
+            raise UsageError(f"The number of early-momentum epochs must be 0 or more, but got {self.early_epochs}.")
         if not 0 <= self.weight_decay < math.inf:
-            raise UsageError(f"a weight decay must be 0 or more, not {self.weight_decay}: try {WEIGHT_DECAY}.")
+            raise UsageError(
+                f"Weight decay must be finite and 0 or more, but got {self.weight_decay}. Try {WEIGHT_DECAY}."
+            )
         if self.clip_norm is not None and not (math.isfinite(self.clip_norm) and self.clip_norm > 0):
-            raise UsageError(f"gradients are clipped to a norm above 0, not to {self.clip_norm}: try 1.")
+            raise UsageError(f"The gradient clipping norm must be a positive number, but got {self.clip_norm}. Try 1.")
         if self.warm_up < 0:
-            raise UsageError(f"a warm-up cannot last {self.warm_up} epochs: use 0 or more.")
+            raise UsageError(f"The number of warm-up epochs must be 0 or more, but got {self.warm_up}.")
         if self.epochs is not None and self.warm_up and self.warm_up >= self.epochs:
-            raise UsageError(f"a warm-up of {self.warm_up} epochs leaves none of {self.epochs}: use a shorter one.")
+            raise UsageError(
+                f"The warm-up of {self.warm_up} epochs must be shorter than the total of {self.epochs} epochs. "
+                "Use a shorter warm-up."
+            )
 
     @property
     def is_plain(self) -> bool:
-        """Whether a step is the gradient times the learning rate."""
+        """Whether the optimizer is SGD without momentum."""
         return self.name == "sgd" and not (self.momentum or self.early_momentum)
 
     @property
     def length(self) -> int:
-        """Of the schedule, in epochs."""
+        """The length of the learning rate schedule in epochs, at least 1."""
         return max(1, self.epochs or 1, self.warm_up)
 
     def build(self, weights: Tensor, shapes: Shapes | None = None, length: Length | None = None) -> "FlatOptimizer":
-        """The rule at work on `weights` [P], which hold parameters of these `shapes`, if that is known.
+        """Create an optimizer with these settings that updates `weights` in place.
 
-        `length` measures gradients of which only a part is here.
+        Args:
+            weights: Flat parameter tensor [P].
+            shapes: Shapes of the parameters in `weights`, if known.
+            length: Function that computes the gradient norm for clipping, if this rank holds only a shard.
 
         Raises:
-            UsageError: it is not known, but the rule tells parameters apart by it.
+            UsageError: If `decay` is "weights" and `shapes` is None.
         """
         return FlatOptimizer(self, weights, shapes, length)
 
@@ -123,19 +149,21 @@ DEFAULT_RULE = Rule()
 """Plain SGD at a rate of 0.1."""
 
 AHEAD = "ahead"
-"""In an optimizer's state: η μ of the last step, where SGD looks ahead."""
+"""The optimizer state key for η μ (learning rate times momentum) of the last Nesterov step."""
 
-_SKIPPED = "skipped"  # in Adam's state: how many steps each parameter has missed
+_SKIPPED = "skipped"  # The key in Adam's state for the number of steps that each parameter has skipped.
 
 
 @dataclass(frozen=True)
 class Momentum:
-    """What an update v ← coefficient · v + g; w ← w - learning_rate · v needs, for those who do it themselves.
+    """The state of SGD with momentum, for fused kernels that apply the update themselves.
+
+    The update is v ← coefficient · v + g, and then w ← w - learning_rate · v.
 
     Attributes:
-        velocity: v [P], the optimizer's own.
-        learning_rate: in force now.
-        coefficient: of momentum, in force now.
+        velocity: The optimizer's momentum buffer v [P], not a copy.
+        learning_rate: Current learning rate.
+        coefficient: Current momentum coefficient.
     """
 
     velocity: Tensor
@@ -144,44 +172,52 @@ class Momentum:
 
 
 class FlatOptimizer:
-    """A torch optimizer over one flat tensor, its schedule, and its state as named tensors."""
+    """A torch optimizer over one flat tensor, with its schedules. See `Rule.build` for the arguments."""
 
     def __init__(self, rule: Rule, weights: Tensor, shapes: Shapes | None = None, length: Length | None = None) -> None:
         if shapes is None and rule.decay == "weights" and len(weights):
             raise UsageError(
-                "to tell weights from biases the rule needs the parameters' shapes: have the objective say."
+                "Rule(decay='weights') needs the parameter shapes to distinguish weights from biases. "
+                "Provide the shapes in the objective, or use decay='all'."
             )
         self._rule, self._weights, self._shapes = rule, weights, shapes or [weights.shape]
         self._sizes = [shape.numel() for shape in self._shapes]
-        self._length = length or partial(length_of_parts, self._sizes)
+        self._length = length or partial(compute_total_norm, self._sizes)
         self._optimizer = _optimizer(rule, weights)
         self._scheduler = _scheduler(rule, self._optimizer)
         self._epoch = 0
-        # Our own pass is faster than torch's, but rounds otherwise.
-        self._compiled = self.is_light and not rule.is_plain and weights.is_cpu and in_force() != PLAIN
+        # The compiled SGD kernel is faster than torch's, but rounds differently.
+        self._compiled = self.has_cheap_step and not rule.is_plain and weights.is_cpu and in_force() != PLAIN
         self._set_momentum()
 
     @property
     def learning_rate(self) -> float:
-        """In force now."""
+        """The current learning rate."""
         return float(self._optimizer.param_groups[0]["lr"])
 
     @property
-    def worth(self) -> float:
-        """How far a gradient of 1 moves a weight now; 1 under rules whose steps do not grow with gradients."""
+    def step_scale(self) -> float:
+        """The weight change per unit of gradient: the current learning rate for SGD, and 1 for adaptive optimizers.
+
+        The steps of adaptive optimizers do not grow with the gradient.
+        """
         return self.learning_rate if self._rule.name == "sgd" else 1.0
 
+    worth = step_scale  # deprecated
+
     @property
-    def is_light(self) -> bool:
-        """Whether an update takes next to no time beside its gradient: one of SGD without looking ahead."""
+    def has_cheap_step(self) -> bool:
+        """Whether a step costs little compared with computing the gradient, which holds for SGD without Nesterov."""
         return self._rule.name == "sgd" and not self._rule.nesterov
+
+    is_light = has_cheap_step  # deprecated
 
     @property
     def momentum(self) -> Momentum | None:
-        """What a fused update needs under SGD; None under the other rules, and where SGD does more."""
-        return self._sgd() if self.is_light and self._rule.clip_norm is None else None
+        """The SGD state for a fused update, or None for other optimizers, Nesterov momentum or gradient clipping."""
+        return self._get_sgd_state() if self.has_cheap_step and self._rule.clip_norm is None else None
 
-    def _sgd(self) -> Momentum:
+    def _get_sgd_state(self) -> Momentum:
         state = self._optimizer.state[self._weights]
         if state.get("momentum_buffer") is None:
             state["momentum_buffer"] = torch.zeros_like(self._weights)
@@ -189,7 +225,9 @@ class FlatOptimizer:
         return Momentum(state["momentum_buffer"], float(group["lr"]), float(group["momentum"]))
 
     def step(self, gradient: Tensor, skip: Sequence[int] = ()) -> None:
-        """Update the weights in place. Meta tensors have nothing to update, but are measured.
+        """Update the weights in place.
+
+        For meta tensors, only the norm for clipping is computed, so that its communication is still simulated.
 
         Args:
             gradient: The gradient [P].
@@ -207,7 +245,7 @@ class FlatOptimizer:
             self._decay_weights(skip)
         if skip or _SKIPPED in self._optimizer.state.get(self._weights, ()):
             self._step_each_parameter(gradient, skip)
-        elif self._compiled and gradient.shape == self._weights.shape and (sgd := self._sgd()).coefficient:
+        elif self._compiled and gradient.shape == self._weights.shape and (sgd := self._get_sgd_state()).coefficient:
             w, v, g = (Memory(x).array for x in (self._weights, sgd.velocity, gradient))
             momentum_step_of_all(w, v, g, w.dtype.type(sgd.learning_rate), w.dtype.type(sgd.coefficient))
             return
@@ -216,13 +254,13 @@ class FlatOptimizer:
             self._optimizer.step()
         group = self._optimizer.param_groups[0]
         if self._rule.name == "sgd" and self._rule.momentum and not group["momentum"]:
-            self._keep_velocity(gradient)
-        if group.get("nesterov"):  # kept, for the schedules may have gone on when somebody asks
+            self._store_velocity(gradient)
+        if group.get("nesterov"):  # Store η μ, because the schedules may advance before it is needed.
             ahead = torch.tensor(group["lr"] * group["momentum"], dtype=torch.float64)
             self._optimizer.state[self._weights][AHEAD] = ahead
 
     def _step_each_parameter(self, gradient: Tensor, skip: Container[int]) -> None:
-        """Let torch's optimizer step on the views of the parameters, each with its own count of steps."""
+        """Run torch's optimizer on per-parameter views, each with its own step count, except for those in `skip`."""
         optimizer, group = self._optimizer, self._optimizer.param_groups[0]
         state = self._initial_state() | optimizer.state[self._weights]
         skipped = state[_SKIPPED].tolist() if _SKIPPED in state else [0] * len(self._sizes)
@@ -248,7 +286,7 @@ class FlatOptimizer:
             state[_SKIPPED] = torch.tensor([count + (n in skip) for n, count in enumerate(skipped)], device="cpu")
 
     def _initial_state(self) -> dict[str, Tensor]:
-        """Return the missing entries of the state. Torch would create them for each view, not for the flat tensor."""
+        """Create the missing flat state tensors, which torch would otherwise create separately for each view."""
         state, weights = self._optimizer.state[self._weights], self._weights
         if self._rule.name in ("adam", "adamw"):
             names = [name for name in ("exp_avg", "exp_avg_sq") if name not in state]
@@ -258,9 +296,10 @@ class FlatOptimizer:
         return {"momentum_buffer": torch.zeros_like(weights)} if needs_velocity else {}
 
     def step_in_parts(self, weights: list[Tensor], gradients: list[Tensor]) -> bool:
-        """As `step`, to the same bits, with all of `weights` in parts and a gradient for each; or nothing, and False.
+        """Update `weights`, views that cover the flat tensor, with one gradient each. Return False if unsupported.
 
-        Only plain gradient descent rounds alike wherever parts end.
+        The result is bitwise identical to `step`. Only SGD without momentum or clipping is supported, because only its
+        rounding is independent of how the tensor is split. Otherwise nothing is updated.
         """
         rule = self._rule
         if self._weights.is_meta or rule.name != "sgd" or rule.momentum or rule.early_momentum or rule.clip_norm:
@@ -269,61 +308,73 @@ class FlatOptimizer:
         return True
 
     def without_look_ahead(self) -> Tensor:
-        """Where the weights are without the look-ahead of Nesterov's momentum, [P]; not to be written to.
+        """Return the weights [P] without the look-ahead of Nesterov momentum. Do not modify the result.
 
-        What torch steps on then is w = x - η μ v, where the next gradient is taken: this is x, with η and μ of the last
-        step. Other rules do not look ahead: it is `weights` itself.
+        Torch stores w = x - η μ v, the point at which the next gradient is computed. This returns x, using η and μ of
+        the last step. Without Nesterov momentum, it returns the weights themselves.
         """
         state = self._optimizer.state.get(self._weights, {})
         ahead = float(state.get(AHEAD, 0.0))
         return torch.add(self._weights, state["momentum_buffer"], alpha=ahead) if ahead else self._weights
 
-    def would_make(self, gradient: Tensor) -> Tensor:
-        """The weights [P] after a step with `gradient` [P], of a rule without a schedule; nothing is changed."""
+    def preview_step(self, gradient: Tensor) -> Tensor:
+        """Return the weights [P] that a step with `gradient` [P] would produce, without changing the optimizer.
+
+        Schedules are ignored: the step uses the settings of the first epoch.
+        """
         weights = self._weights.clone()
         trial = FlatOptimizer(self._rule, weights, self._shapes, self._length)
         trial.restore(self.state())
         trial.step(gradient)
         return weights
 
+    would_make = preview_step  # deprecated
+
     def advance(self, epoch: int) -> None:
-        """Bring the schedules to the start of `epoch` (counted from 0). Only forward."""
+        """Advance the learning rate and momentum schedules to the start of the 0-based `epoch`. They never go back."""
         with exclusive(warnings.catch_warnings()):
-            # A resumed run brings the schedule forward before its first update: the others were in an earlier process.
+            # A resumed run advances the schedule before this process has made its first update.
             warnings.filterwarnings("ignore", "Detected call of `lr_scheduler.step", UserWarning)
-            # Earlier releases of torch warn of how their own SequentialLR begins its next schedule.
+            # Older torch releases warn about a call that their own SequentialLR makes.
             warnings.filterwarnings("ignore", "The epoch parameter in `scheduler.step", UserWarning)
             while self._epoch < epoch:
-                if self._epoch < self._rule.length:  # a cosine would rise again
+                if self._epoch < self._rule.length:  # A cosine schedule would rise again after its end.
                     self._scheduler.step()
                 self._epoch += 1
         self._set_momentum()
 
     def state(self) -> dict[str, Tensor]:
-        """Momentum buffers, accumulators and counters, by name; empty before the first step."""
+        """Return the momentum buffers, accumulators and counters by name. They may be absent before the first step."""
         return dict(self._optimizer.state.get(self._weights, {}))
 
     def restore(self, state: dict[str, Tensor]) -> None:
-        """Take over what `state()` returned, on any device. The schedule is not in it: `advance` sets that."""
+        """Load a copy of the result of `state()` from any device. Use `advance` to restore the schedule."""
         if state:
-            self._optimizer.state[self._weights] = {name: self._own(name, tensor) for name, tensor in state.items()}
+            self._optimizer.state[self._weights] = {
+                name: self._copy_state_tensor(name, tensor) for name, tensor in state.items()
+            }
 
-    def _own(self, name: str, tensor: Tensor) -> Tensor:
-        """A copy where torch looks for it: a counter that its kernel does not read is on the CPU."""
-        counted = name == "step" and self._optimizer.param_groups[0]["fused"]
-        there = self._weights.device if (tensor.dim() and name != _SKIPPED) or counted else torch.device("cpu")
-        return tensor.to(there, copy=True)
+    def _copy_state_tensor(self, name: str, tensor: Tensor) -> Tensor:
+        """Copy a state tensor to the device on which torch expects it. Counters that no kernel reads are on the CPU."""
+        is_fused_counter = name == "step" and self._optimizer.param_groups[0]["fused"]
+        device = (
+            self._weights.device if (tensor.dim() and name != _SKIPPED) or is_fused_counter else torch.device("cpu")
+        )
+        return tensor.to(device, copy=True)
 
     def _decay_weights(self, skip: Container[int]) -> None:
-        """What torch's rule does to all parameters, which it is told to leave alone."""
+        """Apply AdamW's weight decay to the parameters with two or more dimensions. Torch's own decay is disabled."""
         if self._rule.name != "adamw":
             return
         for index, part in enumerate(torch.split(self._weights, self._sizes)):
             if len(self._shapes[index]) > 1 and index not in skip:
                 part.mul_(1 - self.learning_rate * self._rule.weight_decay)
 
-    def _keep_velocity(self, gradient: Tensor) -> None:
-        """While there is no momentum torch leaves v ← 0 · v + g out, but the first step with momentum needs it."""
+    def _store_velocity(self, gradient: Tensor) -> None:
+        """Set the momentum buffer to `gradient` while the momentum is 0.
+
+        Torch skips v ← 0 · v + g in that case, but the first step with momentum needs v.
+        """
         state = self._optimizer.state[self._weights]
         velocity = state.get("momentum_buffer")
         state["momentum_buffer"] = gradient.clone() if velocity is None else velocity.copy_(gradient)
@@ -336,56 +387,67 @@ class FlatOptimizer:
 
 
 def clip(gradient: Tensor, norm: float, length: Length) -> Tensor:
-    """Scale a gradient [P] down to `norm` if it is longer, as `clip_grad_norm_` of torch does; the factor []."""
+    """Clip `gradient` [P] in place to a maximum `norm`, like `clip_grad_norm_`, and return the scalar scale factor.
+
+    `length` is the function that computes the gradient's norm.
+    """
     factor = torch.clamp(norm / (length(gradient) + 1e-6), max=1.0)
-    if not gradient.is_cpu or factor.item() != 1:  # a GPU would have to be waited for
+    if not gradient.is_cpu or factor.item() != 1:  # On a GPU, `item` would force a synchronization.
         gradient.mul_(factor)
     return factor
 
 
-def length_of_parts(sizes: list[int], x: Tensor) -> Tensor:
-    """Of a vector [P], from those of its parts of these `sizes`."""
-    lengths = torch.stack(torch._foreach_norm(x.split_with_sizes(sizes)))
-    found: Tensor = torch.linalg.vector_norm(lengths)
-    return found
+def compute_total_norm(sizes: list[int], x: Tensor) -> Tensor:
+    """Return the L2 norm of the flat `x` [P], computed from the norms of its consecutive segments of these `sizes`."""
+    norms = torch.stack(torch._foreach_norm(x.split_with_sizes(sizes)))
+    total_norm: Tensor = torch.linalg.vector_norm(norms)
+    return total_norm
+
+
+length_of_parts = compute_total_norm  # deprecated
 
 
 def _optimizer(rule: Rule, weights: Tensor) -> torch.optim.Optimizer:
-    # Fused: one pass over memory instead of one per arithmetic operation. Adagrad has that on the CPU alone.
+    # A fused optimizer makes one pass over memory instead of one per operation. Fused Adagrad is CPU-only.
     fused = weights.device.type == "cpu" if rule.name == "adagrad" else not weights.is_meta
     # On the CPU, the fused SGD of torch 2.13 updates only the last elements of a half-precision tensor.
     fused = fused and not (weights.is_cpu and weights.dtype.itemsize < 4)
     common: dict[str, Any] = {"lr": rule.learning_rate, "fused": fused}
-    averages: dict[str, Any] = {"betas": (rule.beta_1, rule.beta_2), "eps": rule.epsilon}
+    adam_options: dict[str, Any] = {"betas": (rule.beta_1, rule.beta_2), "eps": rule.epsilon}
     match rule.name:
         case "sgd":
-            ahead = rule.nesterov and rule.momentum > 0  # torch refuses to look ahead by nothing
-            return _eager(torch.optim.SGD)([weights], momentum=rule.momentum, nesterov=ahead, **common)
+            nesterov = rule.nesterov and rule.momentum > 0  # Torch rejects Nesterov with zero momentum.
+            return _without_compile_wrappers(torch.optim.SGD)(
+                [weights], momentum=rule.momentum, nesterov=nesterov, **common
+            )
         case "adagrad":
-            return _eager(torch.optim.Adagrad)([weights], **common)
+            return _without_compile_wrappers(torch.optim.Adagrad)([weights], **common)
         case "adam":
-            return _eager(torch.optim.Adam)([weights], **averages, **common)
+            return _without_compile_wrappers(torch.optim.Adam)([weights], **adam_options, **common)
         case "adamw":
             decay = rule.weight_decay if rule.decay == "all" else 0.0
-            return _eager(torch.optim.AdamW)([weights], weight_decay=decay, **averages, **common)
+            return _without_compile_wrappers(torch.optim.AdamW)([weights], weight_decay=decay, **adam_options, **common)
 
 
-def _eager(kind: type[OptimizerKind]) -> type[OptimizerKind]:
-    """`kind` without the wrappers for torch's compiler, which they would import: a second, for nothing."""
-    add_param_group, step = inspect.unwrap(kind.add_param_group), torch.no_grad()(inspect.unwrap(kind.step))
-    step.hooked = True  # else torch would wrap it for its profiler, which takes a small network as long as the step
-    return type(kind.__name__, (kind,), {"add_param_group": add_param_group, "step": step})
+def _without_compile_wrappers(optimizer_class: type[OptimizerKind]) -> type[OptimizerKind]:
+    """Return a subclass of the optimizer class without its torch.compile wrappers, which take a second to import."""
+    add_param_group, step = (
+        inspect.unwrap(optimizer_class.add_param_group),
+        torch.no_grad()(inspect.unwrap(optimizer_class.step)),
+    )
+    step.hooked = True  # Skip torch's profiler wrapper, which takes as long as the step itself for a small network.
+    return type(optimizer_class.__name__, (optimizer_class,), {"add_param_group": add_param_group, "step": step})
 
 
 def _scheduler(rule: Rule, optimizer: torch.optim.Optimizer) -> lr_scheduler.LRScheduler:
     if not rule.warm_up:
-        return _course(rule, optimizer, rule.length)
-    rising = lr_scheduler.LinearLR(optimizer, start_factor=1 / (rule.warm_up + 1), total_iters=rule.warm_up)
-    course = _course(rule, optimizer, max(1, rule.length - rule.warm_up))
-    return lr_scheduler.SequentialLR(optimizer, [rising, course], milestones=[rule.warm_up])
+        return _make_decay_schedule(rule, optimizer, rule.length)
+    warm_up = lr_scheduler.LinearLR(optimizer, start_factor=1 / (rule.warm_up + 1), total_iters=rule.warm_up)
+    schedule = _make_decay_schedule(rule, optimizer, max(1, rule.length - rule.warm_up))
+    return lr_scheduler.SequentialLR(optimizer, [warm_up, schedule], milestones=[rule.warm_up])
 
 
-def _course(rule: Rule, optimizer: torch.optim.Optimizer, epochs: int) -> lr_scheduler.LRScheduler:
+def _make_decay_schedule(rule: Rule, optimizer: torch.optim.Optimizer, epochs: int) -> lr_scheduler.LRScheduler:
     match rule.schedule:
         case "constant":
             return lr_scheduler.LambdaLR(optimizer, lambda _: 1.0)

@@ -1,6 +1,7 @@
-"""Gradients and updates in fewer bytes, for slow networks; what a message leaves out goes with the next one.
+"""Compression of gradients and updates for slow networks, with error feedback.
 
-The name of a compression, as options have it, is `none`, `bf16`, `int8` or `topk:F` with F the part that is sent.
+`--compress` selects `none`, `bf16`, `int8`, `fp4`, `1bit`, `topk:F` (F is the fraction sent) or `powersgd:R` (R is the
+rank of the approximation).
 """
 
 from anabranch.comm.compression.codec import NONE, Codec, check_compression, codec, ready_for, room

@@ -1,16 +1,16 @@
-"""Flat tensors as messages, and back.
+"""Codecs that compress flat tensors into fixed-size messages.
 
-| | bytes a number | what is lost |
+| Codec | Bytes per element | Encoding |
 |---|---|---|
-| `Whole` | 4 | nothing |
-| `BFloat16` | 2 | digits beyond the third |
-| `Int8` | 1 | more than 1/254 of the largest among 1,024 neighbours (as Dettmers 2016 has blocks share a scale) |
-| `FewBits(4)` | 1/2 | all but the sign and the nearest of 7 powers of two, among 256 neighbours (E3M0) |
-| `FewBits(1)` | 1/8 | all but the sign, and the mean size of 256 neighbours (Karimireddy et al. 2019) |
-| `Largest` | 4 × their part | all but the largest of 65,536 neighbours (as in Aji & Heafield 2017) |
+| `IdentityCodec` | 4 | Lossless |
+| `BFloat16` | 2 | About three significant digits |
+| `Int8` | 1 | One scale per block of 1,024 (Dettmers 2016), error up to 1/254 of the block's largest magnitude |
+| `FewBits(4)` | 1/2 | The sign and the nearest of 7 powers of two (E3M0), one scale per group of 256 |
+| `FewBits(1)` | 1/8 | The sign, and the mean magnitude per group of 256 (Karimireddy et al. 2019) |
+| `TopKCodec` | 4 × fraction | The largest magnitudes per region of 65,536 (Aji & Heafield 2017) |
 
-Lost is what a message leaves out only for now: it is added to the next one (Seide et al. 2014, "1-bit stochastic
-gradient descent"). Meta tensors have sizes and nothing to encode.
+The compression error is added to the next message (error feedback: Seide et al. 2014, "1-bit stochastic gradient
+descent"). For meta tensors, only the message sizes are computed.
 """
 
 import math
@@ -37,37 +37,37 @@ from anabranch.kernels.compression import (
 )
 
 NONE = "none"
-_PART = 0.01  # of `topk` by itself
+_DEFAULT_FRACTION = 0.01  # Used for `topk` without a fraction.
 
 
 class Codec(Protocol):
-    """How flat tensors of float32 or float64 become messages of a size that is known before."""
+    """An encoding of flat float32 or float64 tensors as messages whose size is known in advance."""
 
     @property
     def effort(self) -> float:
-        """Of encoding a number here and decoding it elsewhere, in updates of a weight by SGD with momentum."""
+        """The cost of encoding and decoding one element, relative to updating one weight by SGD with momentum."""
         ...
 
     def size(self, count: int, dtype: torch.dtype) -> int:
-        """Bytes of a message of `count` numbers of `dtype`; 8 times a whole number."""
+        """Return the message size in bytes, a multiple of 8, for `count` elements of `dtype`."""
         ...
 
     def encode(self, x: Tensor, error: Tensor, message: Tensor) -> None:
-        """Write `x` + `error`, both [n], to `message` [bytes]; `error` becomes what that leaves out."""
+        """Encode `x` + `error` (both [n]) into the bytes of `message`, and store the new residual in `error`."""
         ...
 
     def decode(self, message: Tensor, out: Tensor) -> None:
-        """Write to `out` [n] what `message` says."""
+        """Decode `message` into `out` [n]."""
         ...
 
 
 class Whole:
-    """Every number as it is; there is no error."""
+    """A lossless codec that copies the values unchanged."""
 
     effort = 0.0
 
     def size(self, count: int, dtype: torch.dtype) -> int:
-        return _rounded_up(count * dtype.itemsize)
+        return _align(count * dtype.itemsize)
 
     def encode(self, x: Tensor, error: Tensor, message: Tensor) -> None:  # noqa: ARG002
         message[: x.nbytes].view(x.dtype).copy_(x)
@@ -77,43 +77,43 @@ class Whole:
 
 
 class BFloat16:
-    """Every number, rounded to eight significant bits."""
+    """A codec that rounds each value to bfloat16, which has eight significant bits."""
 
     effort = 1.0
 
     def size(self, count: int, dtype: torch.dtype) -> int:  # noqa: ARG002
-        return _rounded_up(2 * count)
+        return _align(2 * count)
 
     def encode(self, x: Tensor, error: Tensor, message: Tensor) -> None:
         if not x.is_meta:
-            to_bfloat16(x.numpy(), error.numpy(), Memory(_bfloat16(message, len(x))).array)
+            to_bfloat16(x.numpy(), error.numpy(), Memory(_view_bfloat16(message, len(x))).array)
 
     def decode(self, message: Tensor, out: Tensor) -> None:
-        out.copy_(_bfloat16(message, len(out)))
+        out.copy_(_view_bfloat16(message, len(out)))
 
 
 class Int8:
-    """Every number as one of 255 steps between the extremes of its block."""
+    """A codec that quantizes each value to one of 255 levels, scaled by the largest magnitude in its block."""
 
     effort = 1.3
 
     def size(self, count: int, dtype: torch.dtype) -> int:  # noqa: ARG002
-        return _rounded_up(4 * -(-count // BLOCK) + count)
+        return _align(4 * -(-count // BLOCK) + count)
 
     def encode(self, x: Tensor, error: Tensor, message: Tensor) -> None:
         if not x.is_meta:
-            scales, steps = _scaled(message, len(x))
-            to_int8(x.numpy(), error.numpy(), scales.numpy(), steps.numpy())
+            scales, levels = _split_int8_message(message, len(x))
+            to_int8(x.numpy(), error.numpy(), scales.numpy(), levels.numpy())
 
     def decode(self, message: Tensor, out: Tensor) -> None:
         if not out.is_meta:
-            scales, steps = _scaled(message, len(out))
-            from_int8(scales.numpy(), steps.numpy(), out.numpy())
+            scales, levels = _split_int8_message(message, len(out))
+            from_int8(scales.numpy(), levels.numpy(), out.numpy())
 
 
 @dataclass(frozen=True)
 class FewBits:
-    """Every number in 4 `bits` or in 1, with a scale for its group."""
+    """A codec that quantizes each value to 4 bits or 1 bit, with one scale per group of values."""
 
     bits: int
 
@@ -122,27 +122,29 @@ class FewBits:
         return 9.0 if self.bits == 1 else 13.0
 
     def size(self, count: int, dtype: torch.dtype) -> int:  # noqa: ARG002
-        return _rounded_up(4 * -(-count // GROUP) + -(-count * self.bits // 8))
+        return _align(4 * -(-count // GROUP) + -(-count * self.bits // 8))
 
     def encode(self, x: Tensor, error: Tensor, message: Tensor) -> None:
         if not x.is_meta:
-            to_few_bits(error.add_(x).numpy(), self.bits, *self._parts(message.zero_(), len(x)))
+            to_few_bits(error.add_(x).numpy(), self.bits, *self._split_message(message.zero_(), len(x)))
 
     def decode(self, message: Tensor, out: Tensor) -> None:
         if not out.is_meta:
-            from_few_bits(out.numpy(), self.bits, *self._parts(message, len(out)))
+            from_few_bits(out.numpy(), self.bits, *self._split_message(message, len(out)))
 
-    def _parts(self, message: Tensor, count: int) -> tuple[Array, Array]:
+    def _split_message(self, message: Tensor, count: int) -> tuple[Array, Array]:
         scales = 4 * -(-count // GROUP)
         return message[:scales].view(torch.float32).numpy(), message[scales:].numpy()
 
 
 @dataclass(frozen=True)
 class Largest:
-    """The largest numbers of each region, a `part` of them all, with their places; the others wait.
+    """A top-k codec that sends the largest-magnitude values of each region with their indices.
+
+    The other values stay in the residual.
 
     Attributes:
-        part: above 0, and up to 1.
+        fraction: Fraction of the values that is sent, in (0, 1].
     """
 
     part: float
@@ -150,121 +152,125 @@ class Largest:
 
     def size(self, count: int, dtype: torch.dtype) -> int:  # noqa: ARG002
         regions, rest = divmod(count, REGION)
-        return _rounded_up(4 * (regions * self._kept(REGION) + self._kept(rest)))
+        return _align(4 * (regions * self._count_selected(REGION) + self._count_selected(rest)))
 
     def encode(self, x: Tensor, error: Tensor, message: Tensor) -> None:
         if not x.is_meta:
-            for region, left, (places, values) in self._regions(x, error, message):
-                to_largest(region.numpy(), left.numpy(), places.numpy(), values.numpy())
+            for region, residual, (indices, values) in self._split_regions(x, error, message):
+                to_largest(region.numpy(), residual.numpy(), indices.numpy(), values.numpy())
 
     def decode(self, message: Tensor, out: Tensor) -> None:
         if not out.is_meta:
-            for region, _, (places, values) in self._regions(out, out, message):
-                from_largest(places.numpy(), values.numpy(), region.numpy())
+            for region, _, (indices, values) in self._split_regions(out, out, message):
+                from_largest(indices.numpy(), values.numpy(), region.numpy())
 
-    def _kept(self, count: int) -> int:
+    def _count_selected(self, count: int) -> int:
         return min(count, math.ceil(self.part * count))
 
-    def _regions(self, x: Tensor, error: Tensor, message: Tensor) -> list[tuple[Tensor, Tensor, Tensor]]:
-        """Each region of `x` and `error`, with its places and values [2, k]."""
-        parts = torch.split(x, REGION)
-        kept = [self._kept(len(part)) for part in parts]
-        pairs = torch.split(message[: 4 * sum(kept)].view(torch.uint16), [2 * count for count in kept])
-        lefts = torch.split(error, REGION)
-        return [(part, left, pair.view(2, -1)) for part, left, pair in zip(parts, lefts, pairs, strict=True)]
+    def _split_regions(self, x: Tensor, error: Tensor, message: Tensor) -> list[tuple[Tensor, Tensor, Tensor]]:
+        """Return each region's views of `x`, of `error`, and of its indices and values [2, k] in `message`."""
+        regions = torch.split(x, REGION)
+        counts = [self._count_selected(len(region)) for region in regions]
+        pairs = torch.split(message[: 4 * sum(counts)].view(torch.uint16), [2 * count for count in counts])
+        residuals = torch.split(error, REGION)
+        return [
+            (region, residual, pair.view(2, -1))
+            for region, residual, pair in zip(regions, residuals, pairs, strict=True)
+        ]
 
 
 class OfDevice:
-    """`codec` for numbers on another device than the CPU, where its kernels are."""
+    """A codec adapter for non-CPU tensors, which copies them to the CPU, where the codec's kernels run."""
 
     def __init__(self, codec: Codec) -> None:
         self._codec = codec
         self.effort, self.size = codec.effort, codec.size
 
     def encode(self, x: Tensor, error: Tensor, message: Tensor) -> None:
-        """See `Codec`; the message is on the CPU."""
-        left = error.cpu()
-        self._codec.encode(x.cpu(), left, message)
-        error.copy_(left)
+        """Encode `x` + `error` into `message`, which is on the CPU, and store the new residual in `error`."""
+        residual = error.cpu()
+        self._codec.encode(x.cpu(), residual, message)
+        error.copy_(residual)
 
     def decode(self, message: Tensor, out: Tensor) -> None:
-        found = torch.empty(out.shape, dtype=out.dtype)
-        self._codec.decode(message, found)
-        out.copy_(found)
+        decoded = torch.empty(out.shape, dtype=out.dtype)
+        self._codec.decode(message, decoded)
+        out.copy_(decoded)
 
 
 def ready_for(codec: Codec, like: Tensor) -> Codec:
-    """`codec` for numbers like those of `like`, with its kernels compiled before a run needs them."""
+    """Adapt `codec` to the device of `like`, and compile its kernels for that dtype before training needs them."""
     if like.device.type not in ("cpu", "meta"):
         codec = OfDevice(codec)
-    one = torch.zeros(1, dtype=like.dtype, device=like.device)
-    message = room(codec, one)
-    codec.encode(one, one.clone(), message)
-    codec.decode(message, one)
+    sample = torch.zeros(1, dtype=like.dtype, device=like.device)
+    message = room(codec, sample)
+    codec.encode(sample, sample.clone(), message)
+    codec.decode(message, sample)
     return codec
 
 
 def room(codec: Codec, like: Tensor) -> Tensor:
-    """Memory for a message with as many numbers as `like` has, where communicators take it from."""
+    """Allocate a byte buffer for the encoding of `like`. It is on the CPU unless `like` is a meta tensor."""
     size = codec.size(len(like), like.dtype)
     return torch.empty(size, dtype=torch.uint8, device="meta" if like.is_meta else "cpu")
 
 
-def _rounded_up(size: int) -> int:
-    """So that whatever follows a message in one memory may be of any type."""
+def _align(size: int) -> int:
+    """Round `size` up to a multiple of 8, so that data after the message in a buffer is aligned for any dtype."""
     return -(-size // 8) * 8
 
 
-def _bfloat16(message: Tensor, count: int) -> Tensor:
+def _view_bfloat16(message: Tensor, count: int) -> Tensor:
     return message[: 2 * count].view(torch.bfloat16)
 
 
-def _scaled(message: Tensor, count: int) -> tuple[Tensor, Tensor]:
-    """The scales [n / BLOCK] and the steps [n]."""
+def _split_int8_message(message: Tensor, count: int) -> tuple[Tensor, Tensor]:
+    """Return the views of an int8 `message` that hold the scales [n / BLOCK] and the quantized values [n]."""
     scales = 4 * -(-count // BLOCK)
     return message[:scales].view(torch.float32), message[scales : scales + count].view(torch.int8)
 
 
 def codec(name: str) -> Codec | None:
-    """The codec that is called `name`; None of `none`."""
-    kind, given, part = name.partition(":")
-    plain: dict[str, Codec | None] = {NONE: None, "bf16": BFloat16(), "int8": Int8()}
-    plain |= {"fp4": FewBits(4), "1bit": FewBits(1)}
+    """Return the codec for a `--compress` value, or None for "none"."""
+    kind, separator, fraction = name.partition(":")
+    codecs: dict[str, Codec | None] = {NONE: None, "bf16": BFloat16(), "int8": Int8()}
+    codecs |= {"fp4": FewBits(4), "1bit": FewBits(1)}
     if low_rank(name):
         raise UsageError(
-            f"{flag('compress')} {name} needs all workers to meet twice, with whole matrices, which they do not here: "
-            "use fp4, 1bit or topk."
+            f"{flag('compress')} {name} requires two synchronous allreduces over complete weight matrices, which this "
+            "configuration does not perform. Use fp4, 1bit or topk."
         )
     if kind == "topk":
-        return Largest(_read(part, name) if given else _PART)
-    if name not in plain:
-        raise _unknown(name)
-    return plain[name]
+        return Largest(_parse_fraction(fraction, name) if separator else _DEFAULT_FRACTION)
+    if name not in codecs:
+        raise _make_unknown_error(name)
+    return codecs[name]
 
 
 def check_compression(name: str) -> None:
-    """Refuse a name that neither `codec` nor `low_rank` knows."""
+    """Raise UsageError unless `name` is a valid `--compress` value: a codec or PowerSGD."""
     if not low_rank(name):
         codec(name)
 
 
 def low_rank(name: str) -> int:
-    """The rank of PowerSGD, which is no codec; 0 of other names."""
-    found = re.fullmatch(r"powersgd(?::([1-9][0-9]{0,5}))?", name)
-    return int(found[1] or 2) if found else 0
+    """Return the matrix rank R from `powersgd:R` (default 2), or 0 if `name` is not PowerSGD."""
+    match = re.fullmatch(r"powersgd(?::([1-9][0-9]{0,5}))?", name)
+    return int(match[1] or 2) if match else 0
 
 
-def _read(part: str, name: str) -> float:
+def _parse_fraction(text: str, name: str) -> float:
     try:
-        found = float(part)
+        fraction = float(text)
     except ValueError:
-        raise _unknown(name) from None
-    if not 0 < found <= 1:
-        raise UsageError(f"{flag('compress')} {name} would send a part of {part}: give one above 0 and up to 1.")
-    return found
+        raise _make_unknown_error(name) from None
+    if not 0 < fraction <= 1:
+        raise UsageError(f"Invalid fraction {text} in {flag('compress')} {name}. Use a fraction above 0 and at most 1.")
+    return fraction
 
 
-def _unknown(name: str) -> UsageError:
+def _make_unknown_error(name: str) -> UsageError:
     return UsageError(
-        f"{flag('compress')} {name} is none of bf16, int8, fp4, 1bit, topk:0.01 (a part of all), powersgd:2 and none."
+        f"Unknown compression {flag('compress')} {name}. Choose one of bf16, int8, fp4, 1bit, "
+        "topk:0.01 (the fraction to send), powersgd:2 or none."
     )

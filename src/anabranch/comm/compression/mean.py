@@ -1,15 +1,15 @@
 """Compressed means over all ranks: bucket by bucket, or by low-rank approximation.
 
-DoubleSqueeze (Tang, Yu, Lian, Zhang & Liu 2019), in which the messages to the server and its answers are compressed,
-and both sides keep what their last messages have left out. With Q the codec, δ what is kept and n ranks,
+The bucketed mean is DoubleSqueeze (Tang, Yu, Lian, Zhang & Liu 2019): the messages to the server and its replies are
+both compressed, with error feedback on both sides. With codec Q, residual δ and n ranks:
 
     rank i, for each chunk r of a bucket        rank r, the server of chunk r
         v ← g_i + δ_i
         send Q(v);  δ_i ← v - Q(v)                  v ← 1/n Σ Q(v_i) + δ
         g ← Q(v)                                    send Q(v) to all;  δ ← v - Q(v)
 
-Deviation: no rank alone is the server, and what a server gives to its own chunk is not compressed. Without a codec the
-result has the bits of `Communicator.allreduce`, for rows are added in the order of ranks.
+Deviation: every rank is the server of one chunk, and does not compress its own contribution to that chunk. Without a
+codec, the result is bitwise identical to `Communicator.allreduce`, because the rows are added in rank order.
 """
 
 from collections.abc import Callable, Sequence
@@ -23,21 +23,21 @@ from anabranch.comm.compression.codec import Codec, Whole, ready_for, room
 from anabranch.comm.reduce import divide
 from anabranch.seeding import generator
 
-BUCKET = 2**18  # numbers: at 1 Gbit/s a megabyte takes 8 ms, beside which what a message costs by itself is little
-_TO_SERVER, _TO_ALL = 110, 111  # tags
+BUCKET = 2**18  # Elements. One megabyte takes 8 ms at 1 Gbit/s, which dwarfs the overhead per message.
+_TO_SERVER, _TO_ALL = 110, 111  # Message tags.
 
 
 class GradualMean:
-    """Means over the ranks of `comm` of tensors like `like` [P], from the last bucket to the first.
+    """An optionally compressed mean of a flat tensor over all ranks, sent in buckets from the last to the first.
 
     Args:
-        comm: who takes part.
-        like: a tensor of their length and type.
-        codec: of the messages; None leaves nothing out.
-        charge: told what messages have cost, in updates of a weight, for worlds in which that takes virtual time.
+        comm: Communicator of the ranks to average over.
+        like: Tensor [P] with the length, dtype and device of the tensors to average.
+        codec: Codec for the messages, or None for no compression.
+        charge: Callback that receives the cost of compression, in weight updates, to charge it as virtual time.
 
     Attributes:
-        error: [P], what this rank's last messages have left out; nothing without a codec. It belongs to checkpoints.
+        error: This rank's error-feedback residual [P], or empty without a codec. It must be saved in checkpoints.
     """
 
     def __init__(
@@ -48,95 +48,95 @@ class GradualMean:
         ends = range(len(like), 0, -BUCKET)
         self._buckets = [_Bucket(comm, max(end - BUCKET, 0), end, like, codec or Whole()) for end in ends]
         self._missing = [bucket.stop - bucket.start for bucket in self._buckets]
-        self._begun = 0
+        self._num_started = 0
         self._charge, self._cost = charge, round(codec.effort * len(like)) if codec else 0
 
     def __call__(self, x: Tensor) -> None:
-        """Make of `x` [P] the mean over all ranks. Collective."""
+        """Replace `x` [P] with its mean over all ranks. Collective."""
         self.ready(x, 0, len(x))
         self.finish()
 
     def ready(self, x: Tensor, start: int, stop: int) -> None:
-        """The numbers `start` to `stop` of `x` [P] are final: send what is complete, and let the rest get on."""
+        """Mark `x[start:stop]` as final, send the buckets that are now complete, and advance the pending ones."""
         for number, bucket in enumerate(self._buckets):
             self._missing[number] -= max(0, min(stop, bucket.stop) - max(start, bucket.start))
-        while self._begun < len(self._buckets) and not self._missing[self._begun]:
-            self._buckets[self._begun].begin(x, self.error)
-            self._begun += 1
+        while self._num_started < len(self._buckets) and not self._missing[self._num_started]:
+            self._buckets[self._num_started].begin(x, self.error)
+            self._num_started += 1
         self._advance()
 
     def begin(self, x: Tensor) -> None:
-        """Send all of `x` [P], and wait for nothing."""
+        """Start sending all buckets of `x` [P], without blocking."""
         for bucket in self._buckets:
             bucket.begin(x, self.error)
 
     def serve(self) -> None:
-        """Wait for the others' rows of this rank's chunks, and send their means."""
+        """Wait for the other ranks' contributions to this rank's chunks, and send the means back."""
         for bucket in self._buckets:
             bucket.wait_for_rows()
 
     def finish(self) -> None:
-        """Wait until all of the tensor, which is `ready` or was begun, is the mean."""
+        """Block until the tensor that was passed to `mark_ready` or `begin` holds the mean."""
         self.serve()
         for number, bucket in enumerate(self._buckets):
             bucket.wait_for_answers()
             self._missing[number] = bucket.stop - bucket.start
-        self._begun = 0
+        self._num_started = 0
         if self._charge and self._cost:
             self._charge(self._cost)
 
     def _advance(self) -> None:
-        """Serve the chunks whose rows have come, in the order in which they were asked for."""
-        for bucket in self._buckets[: self._begun]:
+        """Average and send this rank's chunks whose contributions have arrived, in bucket order, without blocking."""
+        for bucket in self._buckets[: self._num_started]:
             if not bucket.have_rows_come():
                 return
 
 
 class _Bucket:
-    """The numbers `start` to `stop`, a chunk for each rank, and the memory for their messages."""
+    """The elements `start` to `stop` of a flat tensor, split into one chunk per rank, with their message buffers."""
 
     def __init__(self, comm: Communicator, start: int, stop: int, like: Tensor, codec: Codec) -> None:
         self.start, self.stop = start, stop
         self._comm, self._codec = comm, codec
         edges = [start + (stop - start) * rank // comm.size for rank in range(comm.size + 1)]
         self._chunks = [slice(*ends) for ends in pairwise(edges)]
-        own = like[self._chunks[comm.rank]]
-        # Each rank begins with its neighbour, so that nobody is sent to by all at once.
+        local_chunk = like[self._chunks[comm.rank]]
+        # Each rank starts with its neighbor, so that the ranks do not all send to the same peer at once.
         self._peers = [(comm.rank + step) % comm.size for step in range(1, comm.size)]
-        self._sent, self._answers = ([room(codec, like[chunk]) for chunk in self._chunks] for _ in range(2))
-        self._rows = [room(codec, own) for _ in self._chunks]
-        self._total, self._row = (torch.empty_like(own) for _ in range(2))
+        self._sent, self._means = ([room(codec, like[chunk]) for chunk in self._chunks] for _ in range(2))
+        self._rows = [room(codec, local_chunk) for _ in self._chunks]
+        self._total, self._row = (torch.empty_like(local_chunk) for _ in range(2))
         self._x, self._error = like, like
         self._sending: list[Request] = []
-        self._coming: Request | None = None  # rows, until they are served
-        self._answering = Every(())
+        self._row_receives: Request | None = None  # Receives for this rank's chunk, or None once the chunk is averaged.
+        self._mean_receives = Every(())
 
     def begin(self, x: Tensor, error: Tensor) -> None:
-        """Send to each server its chunk of `x` [P], and expect those of the others."""
+        """Send each chunk of `x` [P] to the rank that averages it, and post the receives for this rank's chunk."""
         self._x, self._error = x, error
         for rank in self._peers:
             chunk = self._chunks[rank]
             self._codec.encode(x[chunk], error[chunk], self._sent[rank])
             self._sending.append(self._comm.isend(self._sent[rank], rank, _TO_SERVER))
-        self._coming = Every([self._comm.irecv(self._rows[rank], rank, _TO_SERVER) for rank in self._peers])
+        self._row_receives = Every([self._comm.irecv(self._rows[rank], rank, _TO_SERVER) for rank in self._peers])
 
     def have_rows_come(self) -> bool:
-        """Whether this rank's chunk is served, which is done as soon as it can be."""
-        if self._coming is not None and self._coming.done():
+        """Average and send this rank's chunk if all contributions have arrived. Return whether it has been sent."""
+        if self._row_receives is not None and self._row_receives.done():
             self._serve()
-        return self._coming is None
+        return self._row_receives is None
 
     def wait_for_rows(self) -> None:
-        """Serve this rank's chunk."""
-        if self._coming is not None:
-            self._coming.wait()
+        """Wait for all contributions to this rank's chunk, then average it and send the mean to all ranks."""
+        if self._row_receives is not None:
+            self._row_receives.wait()
             self._serve()
 
     def wait_for_answers(self) -> None:
-        """Take what the servers of the other chunks have found."""
-        self._answering.wait()
+        """Wait for the means of the other ranks' chunks, and decode them into the tensor."""
+        self._mean_receives.wait()
         for rank in self._peers:
-            self._codec.decode(self._answers[rank], self._x[self._chunks[rank]])
+            self._codec.decode(self._means[rank], self._x[self._chunks[rank]])
         Every(self._sending).wait()
         self._sending.clear()
 
@@ -151,34 +151,32 @@ class _Bucket:
             if rank:
                 total.add_(row)
         divide(total, self._comm.size)
-        answer = self._answers[self._comm.rank]
-        self._codec.encode(total, self._error[chunk], answer)
-        self._codec.decode(answer, self._x[chunk])
-        self._sending += [self._comm.isend(answer, rank, _TO_ALL) for rank in self._peers]
-        self._answering = Every([self._comm.irecv(self._answers[rank], rank, _TO_ALL) for rank in self._peers])
-        self._coming = None
-
-
-# PowerSGD: the mean of each weight matrix's update, by one step of power iteration.
-#
-# Vogels, Karimireddy & Jaggi 2019, "PowerSGD: Practical low-rank gradient compression for distributed optimization",
-# Algorithms 1 and 2. On rank i, with Q from the message before (warm start):
-#
-#     M_i = x_i + e_i
-#     P = orthonormal(mean of M_i Q)          one allreduce for all matrices; vectors go with it as they are
-#     Q_i = M_iᵀ P;  Q = mean of Q_i          a second one
-#     e_i = M_i - P Q_iᵀ;  x = P Qᵀ
-#
-# Deviations: a matrix is sent whole if its factors would be no smaller. Zeros in the warm start are replaced: see
-# `_fill_zeros`.
+        encoded_mean = self._means[self._comm.rank]
+        self._codec.encode(total, self._error[chunk], encoded_mean)
+        self._codec.decode(encoded_mean, self._x[chunk])
+        self._sending += [self._comm.isend(encoded_mean, rank, _TO_ALL) for rank in self._peers]
+        self._mean_receives = Every([self._comm.irecv(self._means[rank], rank, _TO_ALL) for rank in self._peers])
+        self._row_receives = None
 
 
 class LowRankMean:
-    """As `GradualMean`, of tensors [P] that hold parameters of these `shapes`.
+    """PowerSGD: a low-rank approximation of the mean over all ranks, by one step of power iteration per weight matrix.
+
+    It averages flat tensors [P] that hold parameters of the given `shapes`. See Vogels, Karimireddy & Jaggi 2019,
+    "PowerSGD: Practical low-rank gradient compression for distributed optimization", Algorithms 1 and 2. On rank i,
+    with Q from the previous call (warm start):
+
+        M_i = x_i + e_i
+        P = orthonormal(mean of M_i Q)          one allreduce for all matrices and the uncompressed vectors
+        Q_i = M_iᵀ P;  Q = mean of Q_i          a second allreduce
+        e_i = M_i - P Q_iᵀ;  x = P Qᵀ
+
+    Deviations: a matrix is sent uncompressed if its factors would be no smaller. Zeros in the warm start are replaced
+    (see `_fill_zeros`).
 
     Attributes:
-        error: [P], what this rank's messages have left out.
-        warm: every matrix's Q, flat. Both belong to checkpoints.
+        error: This rank's error-feedback residual [P]. It must be saved in checkpoints.
+        warm: The flattened Q of every matrix. It must be saved in checkpoints.
     """
 
     def __init__(
@@ -188,16 +186,21 @@ class LowRankMean:
         self._sizes = [shape.numel() for shape in shapes]
         sides = [(shape[:1].numel(), shape[1:].numel()) for shape in shapes]
         lengths = [(rank * m, rank * n) if rank * (m + n) < m * n else (m * n, 0) for m, n in sides]
-        self._first, self._second = (list(each) for each in zip(*lengths, strict=True))
-        self.error, self._message = torch.zeros_like(like), like.new_empty(sum(self._first))
-        self.warm = torch.randn(sum(self._second), generator=generator(rank)).to(like)
-        self._initial = torch.split(self.warm.clone(), self._second)
+        self._p_sizes, self._q_sizes = (list(sizes) for sizes in zip(*lengths, strict=True))
+        self.error, self._message = torch.zeros_like(like), like.new_empty(sum(self._p_sizes))
+        self.warm = torch.randn(sum(self._q_sizes), generator=generator(rank)).to(like)
+        self._initial = torch.split(self.warm.clone(), self._q_sizes)
 
     def __call__(self, x: Tensor) -> None:
-        """Make of `x` [P] the mean over all ranks. Collective."""
-        whole, matrices = [], []
-        cut = (x, self._sizes), (self.error, self._sizes), (self._message, self._first), (self.warm, self._second)
-        parts = () if x.is_meta else zip(*(torch.split(*pair) for pair in cut), self._initial, strict=True)
+        """Replace `x` [P] with the approximate mean over all ranks. Collective."""
+        uncompressed, matrices = [], []
+        layouts = (
+            (x, self._sizes),
+            (self.error, self._sizes),
+            (self._message, self._p_sizes),
+            (self.warm, self._q_sizes),
+        )
+        parts = () if x.is_meta else zip(*(torch.split(*pair) for pair in layouts), self._initial, strict=True)
         for part, error, p, q, initial in parts:
             if len(q):
                 P, Q = p.view(-1, self._rank), q.view(-1, self._rank)
@@ -205,7 +208,7 @@ class LowRankMean:
                 M = error.add_(part).view(len(P), len(Q))
                 matrices.append((part.view_as(M), M, torch.mm(M, Q, out=P), Q))
             else:
-                whole.append((part, p.copy_(part)))
+                uncompressed.append((part, p.copy_(part)))
         self._comm.allreduce(self._message, "mean")
         for _, M, P, Q in matrices:
             P.copy_(torch.linalg.qr(P.cpu()).Q)
@@ -213,7 +216,7 @@ class LowRankMean:
         self._comm.allreduce(self.warm, "mean")
         for out, _, P, Q in matrices:
             torch.mm(P, Q.t(), out=out)
-        for part, mean in whole:
+        for part, mean in uncompressed:
             part.copy_(mean)
         self._charge(round(len(x) * max(7, self._rank / 4)))
 

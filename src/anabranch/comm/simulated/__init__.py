@@ -1,4 +1,4 @@
-"""A world of ranks in one process, in virtual time: the same bits every time."""
+"""The simulated backend, which runs all ranks in one process in virtual time, with bitwise reproducible results."""
 
 from anabranch.comm.simulated.world import SimulatedCommunicator, SimulatedWorld
 

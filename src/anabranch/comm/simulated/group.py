@@ -1,4 +1,4 @@
-"""The members of a simulated communicator, and how their collective operations come together."""
+"""The shared state of a simulated communicator, and the matching of its collective operations."""
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
@@ -6,7 +6,7 @@ from typing import Any, NamedTuple, TypeVar
 
 import torch
 
-from anabranch.comm.costs import Ledger, Links, Price
+from anabranch.comm.costs import CollectiveCost, Ledger, Links
 from anabranch.comm.simulated.scheduler import Scheduler, Strand, name_ranks
 from anabranch.errors import CommunicationError, PeerLost
 
@@ -15,7 +15,7 @@ R = TypeVar("R")
 
 
 class Group:
-    """What the members of one communicator share. `members` are world ranks, in the communicator's order."""
+    """The state that all ranks of one simulated communicator share. `members` are their global ranks, in order."""
 
     def __init__(self, scheduler: Scheduler, links: Links, ledger: Ledger, members: Sequence[int]) -> None:
         self.scheduler = scheduler
@@ -26,42 +26,42 @@ class Group:
         self.ranks = {world_rank: rank for rank, world_rank in enumerate(self.members)}
         self.revoked = False
         self.meetings: dict[tuple[str, int], Meeting] = {}
-        self._lost: frozenset[int] = frozenset()
-        self._deaths = 0
+        self._failed: frozenset[int] = frozenset()
+        self._num_failures_seen = 0
 
     def strand(self, rank: int) -> Strand:
-        """The thread of control of the communicator's `rank`."""
+        """Return the coroutine that runs the group's `rank`."""
         return self.scheduler.strands[self.members[rank]]
 
     def sent(self, world_rank: int, size: float) -> None:
-        """Put on the books that a member has sent so many bytes."""
+        """Record in the ledger that `world_rank` has sent `size` bytes."""
         self.ledger.sent(world_rank, size)
 
     def lost(self) -> frozenset[int]:
-        """The communicator's ranks that are dead."""
-        if self._deaths != self.scheduler.dead:
-            self._deaths = self.scheduler.dead
-            self._lost = frozenset(rank for rank in range(self.size) if self.strand(rank).dead)
-        return self._lost
+        """Return the group's ranks whose failure has been detected."""
+        if self._num_failures_seen != self.scheduler.dead:
+            self._num_failures_seen = self.scheduler.dead
+            self._failed = frozenset(rank for rank in range(self.size) if self.strand(rank).dead)
+        return self._failed
 
 
 class PeerWait(ABC):
-    """What a strand waits for when it needs others of its group."""
+    """An operation that blocks a simulated rank until other ranks of its group act."""
 
     def __init__(self, group: Group) -> None:
         self.group = group
 
     @abstractmethod
     def describe(self) -> str:
-        """For example `recv from rank 0 (tag 0)`."""
+        """Describe the operation for deadlock messages, such as `recv from rank 0 (tag 0)`."""
 
     @abstractmethod
     def needs(self, rank: int) -> bool:
-        """Whether the wait must be broken off when `rank` dies: it needs it, and is not yet sure to succeed."""
+        """Return whether the operation still depends on `rank`, and so must be aborted if that rank fails."""
 
 
 class Call(NamedTuple):
-    """A collective operation as one rank calls it; all ranks must call it alike."""
+    """The signature of one rank's collective call, which must be equal on all ranks."""
 
     name: str
     detail: str = ""
@@ -69,14 +69,14 @@ class Call(NamedTuple):
     dtype: torch.dtype | None = None
 
     def describe(self) -> str:
-        """For example `allreduce (sum) of float32 [4]`."""
+        """Describe the call for error messages, such as `allreduce (sum) of float32 [4]`."""
         detail = f" ({self.detail})" if self.detail else ""
         tensor = f" of {str(self.dtype).removeprefix('torch.')} {list(self.shape)}" if self.dtype else ""
         return f"{self.name}{detail}{tensor}"
 
 
 class Meeting(PeerWait):
-    """One collective operation under way: who has come, with what, and in the end the result for all."""
+    """A collective operation in progress: the payloads of the ranks that have arrived, and finally the result."""
 
     def __init__(self, group: Group, call: Call, number: int) -> None:
         super().__init__(group)
@@ -86,152 +86,154 @@ class Meeting(PeerWait):
         self.latest = (0.0, 0)
         self.size = 0
         self.result: Any = None
-        self.price = Price(0.0)
+        self.price = CollectiveCost(0.0)
         self.over = False
 
     def describe(self) -> str:
-        """For example `allreduce #3 (1 of 2 arrived)`; the number counts its communicator's collective calls."""
+        """Describe the collective with its sequence number, such as `allreduce #3 (1 of 2 arrived)`."""
         return f"{self.call.name} #{self.number} ({len(self.payloads)} of {self.group.size} arrived)"
 
     def needs(self, rank: int) -> bool:  # noqa: ARG002
-        """All of the group, until it is over."""
+        """Return True until the collective has finished, because it depends on every rank of the group."""
         return not self.over
 
 
 class SurvivorMeeting(Meeting):
-    """A meeting of those members that live."""
+    """A collective operation among the surviving ranks of a group."""
 
     def needs(self, rank: int) -> bool:  # noqa: ARG002
-        """Nobody in particular."""
+        """Return False, because the collective can finish without any particular rank."""
         return False
 
     def all_came(self) -> bool:
-        """Whether every member that is alive has come."""
+        """Return whether every surviving rank has joined the collective."""
         return len(self.payloads) >= self.group.size - len(self.group.lost() - self.payloads.keys())
 
 
 def meet(
     group: Group, rank: int, call: Call, number: int, payload: P, combine: Callable[[list[P]], R], size: int = 0
 ) -> R:
-    """Bring `payload` to collective call `number`, wait for all members, and return what `combine` made of them.
+    """Contribute `payload` to the group's collective call `number`, wait for all ranks, and return the result.
 
-    `combine` gets all payloads in rank order, once; its result goes to all ranks, and none may change it. `size`, in
-    bytes, is what the operation moves for this rank; the largest has the price.
-
-    Raises:
-        CommunicationError: another rank's collective call `number` is another one.
-        PeerLost: a member is dead, or dies before all have come.
+    `combine` is called once, with all payloads in rank order. All ranks share its result and must not modify it. `size`
+    is this rank's data size in bytes, and the largest size determines the cost. Raise CommunicationError if the ranks'
+    calls differ, and PeerLost if a rank fails before all have arrived.
     """
     if lost := group.lost():
         raise PeerLost(lost)
-    meeting = _join(group.meetings.get(("all", number)) or Meeting(group, call, number), "all", rank, call, payload)
-    meeting.size = max(meeting.size, size)
-    if len(meeting.payloads) == group.size:
-        _conclude(meeting, "all", combine)
-    _wait(meeting, group.strand(rank))
-    result: R = meeting.result
+    collective = _join(group.meetings.get(("all", number)) or Meeting(group, call, number), "all", rank, call, payload)
+    collective.size = max(collective.size, size)
+    if len(collective.payloads) == group.size:
+        _finish(collective, "all", combine)
+    _wait(collective, group.strand(rank))
+    result: R = collective.result
     return result
 
 
 def meet_survivors(group: Group, rank: int, call: Call, number: int, combine: Callable[[list[int]], R]) -> R:
-    """As `meet`, with the members that are alive; one that dies meanwhile is not waited for any longer."""
-    found = group.meetings.get(("alive", number))
-    meeting = found if isinstance(found, SurvivorMeeting) else SurvivorMeeting(group, call, number)
-    _join(meeting, "alive", rank, call, rank)
-    strand = group.strand(rank)
-    while not meeting.over:
-        if meeting.all_came():
-            meeting.latest = max(meeting.latest, (strand.clock, strand.turn))  # a death may have been what was awaited
-            _conclude(meeting, "alive", combine)
-        _wait(meeting, strand)
-    result: R = meeting.result
+    """Wait for all surviving ranks of the group, and return `combine` applied to the list of their ranks.
+
+    A rank that fails in the meantime is no longer waited for.
+    """
+    existing = group.meetings.get(("alive", number))
+    collective = existing if isinstance(existing, SurvivorMeeting) else SurvivorMeeting(group, call, number)
+    _join(collective, "alive", rank, call, rank)
+    coroutine = group.strand(rank)
+    while not collective.over:
+        if collective.all_came():
+            # The last event may have been a failure rather than an arrival.
+            collective.latest = max(collective.latest, (coroutine.clock, coroutine.turn))
+            _finish(collective, "alive", combine)
+        _wait(collective, coroutine)
+    result: R = collective.result
     return result
 
 
 def revoke(group: Group, at: float) -> None:
-    """Make every operation of the communicator raise `PeerLost` from now on, those under way included."""
+    """Make all pending and future operations of the group raise `PeerLost`, from time `at`."""
     group.revoked = True
     lost = group.lost()
     for rank in range(group.size):
-        strand = group.strand(rank)
-        wait = strand.wait
+        coroutine = group.strand(rank)
+        wait = coroutine.wait
         if isinstance(wait, PeerWait) and wait.group is group and any(map(wait.needs, range(group.size))):
-            group.scheduler.interrupt(strand, at, PeerLost(lost))
+            group.scheduler.interrupt(coroutine, at, PeerLost(lost))
 
 
 def withdraw(stopped: Strand) -> None:
-    """Take `stopped` out of the operation that it waits for, which cannot end without it."""
-    meeting = stopped.wait
-    if isinstance(meeting, Meeting) and not meeting.over:
-        del meeting.payloads[meeting.group.ranks[stopped.rank]]
+    """Remove a stopped rank's payload from its pending collective, so that the collective cannot finish with it."""
+    collective = stopped.wait
+    if isinstance(collective, Meeting) and not collective.over:
+        del collective.payloads[collective.group.ranks[stopped.rank]]
 
 
-def break_off(scheduler: Scheduler, dead: Strand) -> None:
-    """Wake all who wait for `dead`."""
-    for strand in scheduler.strands:
-        wait = strand.wait
-        if not isinstance(wait, PeerWait) or dead.rank not in wait.group.ranks:
+def break_off(scheduler: Scheduler, failed: Strand) -> None:
+    """Raise `PeerLost` in the ranks that are waiting for a failed rank, and wake those in a survivors' collective."""
+    for coroutine in scheduler.strands:
+        wait = coroutine.wait
+        if not isinstance(wait, PeerWait) or failed.rank not in wait.group.ranks:
             continue
-        if wait.needs(wait.group.ranks[dead.rank]):
-            scheduler.interrupt(strand, dead.clock, PeerLost(wait.group.lost()))
+        if wait.needs(wait.group.ranks[failed.rank]):
+            scheduler.interrupt(coroutine, failed.clock, PeerLost(wait.group.lost()))
         elif isinstance(wait, SurvivorMeeting):
-            scheduler.wake(strand, dead.clock)
+            scheduler.wake(coroutine, failed.clock)
 
 
-def _join(meeting: Meeting, kind: str, rank: int, call: Call, payload: object) -> Meeting:
-    group = meeting.group
-    if meeting.call != call:
+def _join(collective: Meeting, kind: str, rank: int, call: Call, payload: object) -> Meeting:
+    group = collective.group
+    if collective.call != call:
         raise CommunicationError(
-            f"collective call #{meeting.number} is {meeting.call.describe()} on {name_ranks(meeting.payloads)} but "
-            f"{call.describe()} on rank {rank}: make all ranks call the same operations in the same order."
+            f"Collective call #{collective.number} is {collective.call.describe()} "
+            f"on {name_ranks(collective.payloads)}, but {call.describe()} on rank {rank}. "
+            "All ranks must call the same collectives in the same order."
         )
-    group.meetings[kind, meeting.number] = meeting
-    meeting.payloads[rank] = payload
-    strand = group.strand(rank)
-    meeting.latest = max(meeting.latest, (strand.clock, strand.turn))
-    return meeting
+    group.meetings[kind, collective.number] = collective
+    collective.payloads[rank] = payload
+    coroutine = group.strand(rank)
+    collective.latest = max(collective.latest, (coroutine.clock, coroutine.turn))
+    return collective
 
 
-def _wait(meeting: Meeting, strand: Strand) -> None:
-    """Until it is over, or something comes between; on the books either way."""
-    came, ledger, name = strand.clock, meeting.group.ledger, meeting.call.name
+def _wait(collective: Meeting, coroutine: Strand) -> None:
+    """Block until the collective finishes or the rank is woken early, and record the elapsed time in the ledger."""
+    arrival, ledger, name = coroutine.clock, collective.group.ledger, collective.call.name
     try:
-        meeting.group.scheduler.wait(strand, meeting)
+        collective.group.scheduler.wait(coroutine, collective)
     finally:
-        begin = max(came, meeting.latest[0]) if meeting.over else strand.clock
-        ledger.span(strand.rank, "waiting", name, came, begin)
-        if meeting.over:
-            ledger.span(strand.rank, "communicating", name, begin, strand.clock)
-            meeting.group.sent(strand.rank, meeting.price.sent)
+        begin = max(arrival, collective.latest[0]) if collective.over else coroutine.clock
+        ledger.span(coroutine.rank, "waiting", name, arrival, begin)
+        if collective.over:
+            ledger.span(coroutine.rank, "communicating", name, begin, coroutine.clock)
+            collective.group.sent(coroutine.rank, collective.price.sent)
 
 
-def _conclude(meeting: Meeting, kind: str, combine: Callable[[list[Any]], R]) -> None:
-    group = meeting.group
-    del group.meetings[kind, meeting.number]
-    came = sorted(meeting.payloads)
-    meeting.result = combine([meeting.payloads[rank] for rank in came])
-    meeting.over = True
-    members = group.members if len(came) == group.size else [group.members[rank] for rank in came]
-    clock, turn = meeting.latest
-    meeting.price = group.links.collective(meeting.call.name, meeting.size, members, clock)
-    cost = meeting.price.seconds
+def _finish(collective: Meeting, kind: str, combine: Callable[[list[Any]], R]) -> None:
+    group = collective.group
+    del group.meetings[kind, collective.number]
+    arrived = sorted(collective.payloads)
+    collective.result = combine([collective.payloads[rank] for rank in arrived])
+    collective.over = True
+    members = group.members if len(arrived) == group.size else [group.members[rank] for rank in arrived]
+    clock, turn = collective.latest
+    collective.price = group.links.collective(collective.call.name, collective.size, members, clock)
+    seconds = collective.price.seconds
     for world_rank in members:
-        # One place in time for all: they leave together and in rank order, whoever came last.
-        group.scheduler.schedule(group.scheduler.strands[world_rank], clock + cost, 0 if cost else turn + 1)
+        # All ranks get the same time and turn, so that they resume in rank order whichever arrived last.
+        group.scheduler.schedule(group.scheduler.strands[world_rank], clock + seconds, 0 if seconds else turn + 1)
 
 
-def by_color(chosen: Sequence[tuple[int | None, int]]) -> list[list[int]]:
-    """The ranks of each colour, in the order of their keys; from every rank's (colour, key)."""
-    parts: dict[int, list[int]] = {}
-    for rank in sorted(range(len(chosen)), key=lambda rank: (chosen[rank][1], rank)):
-        color = chosen[rank][0]
+def by_color(colors_and_keys: Sequence[tuple[int | None, int]]) -> list[list[int]]:
+    """Group the ranks by color and sort each group by (key, rank), given every rank's (color, key)."""
+    groups: dict[int, list[int]] = {}
+    for rank in sorted(range(len(colors_and_keys)), key=lambda rank: (colors_and_keys[rank][1], rank)):
+        color = colors_and_keys[rank][0]
         if color is not None:
-            parts.setdefault(color, []).append(rank)
-    return list(parts.values())
+            groups.setdefault(color, []).append(rank)
+    return list(groups.values())
 
 
 def by_node(members: Sequence[int], same_node: Callable[[int, int], bool]) -> list[list[int]]:
-    """The ranks of each node, in their order; `members` are their world ranks."""
+    """Group a communicator's ranks by node, in rank order. `members` maps them to global ranks."""
     nodes: list[list[int]] = []
     for rank, member in enumerate(members):
         node = next((node for node in reversed(nodes) if same_node(members[node[0]], member)), None)

@@ -1,7 +1,8 @@
-"""Messages between simulated ranks. A send waits until its message has come where a receive was started, as MPI_Ssend.
+"""Point-to-point messages between simulated ranks.
 
-So a program that runs here does not deadlock on MPI for want of buffers; and a message needs no copy of its own while
-its sender stands still, or has promised not to touch it.
+As with MPI_Ssend, a send blocks until the message has arrived and a matching receive has been posted. A program that
+runs in simulation therefore cannot deadlock on MPI for lack of buffer space. It also means that the tensor need not be
+copied while the send is pending.
 """
 
 import math
@@ -19,7 +20,7 @@ from anabranch.errors import CommunicationError, PeerLost, ReceiveTimeout
 
 
 class Message(PeerWait):
-    """A tensor under way, and what its sender waits for. `source` and `to` are ranks in the group."""
+    """A tensor in flight, on which its sender blocks. `source` and `to` are ranks within the group."""
 
     def __init__(self, group: Group, source: int, to: int, tag: int, x: Tensor) -> None:
         super().__init__(group)
@@ -30,19 +31,19 @@ class Message(PeerWait):
         self.transfer = Transfer(math.inf, math.inf)
         self.arrival = (math.inf, 0)
         self.taken = False
-        self.receive: Expectation | None = None  # the one of `irecv` that it is for
+        self.receive: Expectation | None = None  # The `irecv` that this message is matched to.
 
     def describe(self) -> str:
-        """For example `send to rank 1 (tag 0)`."""
+        """Describe the send for deadlock messages, such as `send to rank 1 (tag 0)`."""
         return f"send to rank {self.group.members[self.to]} (tag {self.tag})"
 
     def needs(self, rank: int) -> bool:
-        """The receiver, until the message has come."""
+        """Return whether `rank` is the receiver and the message has not been delivered yet."""
         return rank == self.to and not self.taken
 
 
 class Expectation(PeerWait):
-    """What a receiver waits for, or is going to."""
+    """A blocking or non-blocking receive that has not completed yet."""
 
     def __init__(self, mailbox: "Mailbox", group: Group, to: int, source: int | None, tag: int) -> None:
         super().__init__(group)
@@ -50,167 +51,152 @@ class Expectation(PeerWait):
         self.to = to
         self.source = source
         self.tag = tag
-        self.message: Message | None = None  # which no other receive may take
+        self.message: Message | None = None  # The matched message, which no other receive may take.
 
     def describe(self) -> str:
-        """For example `recv from any rank (tag 0)`."""
+        """Describe the receive for deadlock messages, such as `recv from any rank (tag 0)`."""
         source = "any rank" if self.source is None else f"rank {self.group.members[self.source]}"
         return f"recv from {source} (tag {self.tag})"
 
     def accepts(self, message: Message) -> bool:
-        """Whether `message`, of the right group, receiver and tag, comes from the right source."""
+        """Return whether the source of `message` matches. The caller has checked the group, receiver and tag."""
         return self.source is None or self.source == message.source
 
     def needs(self, rank: int) -> bool:
-        """Its source; without a source it must hear of every death. Nobody once a message is under way."""
+        """Return whether `rank` is a possible sender and no matching message is in flight yet."""
         return self.source in (None, rank) and self.mailbox.first(self) is None
 
 
 class Mailbox:
-    """The messages of one communicator that are under way."""
+    """The in-flight messages and posted receives of one simulated communicator."""
 
     def __init__(self) -> None:
         self._queues: dict[tuple[int, int], list[Message]] = {}
-        self._expected: dict[tuple[int, int], list[Expectation]] = {}  # in the order in which they were started
+        self._posted: dict[tuple[int, int], list[Expectation]] = {}  # In the order in which they were posted.
         self._sent = 0
         self._ends: dict[tuple[int, int, int], float] = {}
 
     def send(self, message: Message) -> None:
-        """Post `message`, and return when its receiver has taken it.
-
-        Raises:
-            PeerLost: the receiver died before.
-        """
+        """Post `message` and block until it is delivered. Raise PeerLost if the receiver fails first."""
         self.post(message)
         self.stand(message)
 
     def post(self, message: Message) -> None:
-        """Get `message` under way.
-
-        Raises:
-            PeerLost: the receiver is dead.
-        """
+        """Start the transfer of `message` without blocking. Raise PeerLost if the receiver has failed."""
         group = message.group
         if message.to in (lost := group.lost()) or group.revoked:
             raise PeerLost(lost)
         receiver = group.strand(message.to)
         self._dispatch(message, group.strand(message.source).clock)
         wait = receiver.wait
-        expected = self._expected.get((message.to, message.tag), [])
-        if first := next((wanted for wanted in expected if wanted.accepts(message)), None):
-            expected.remove(first)
-            self._assign(message, first)
-            if wait is first:
+        expected = self._posted.get((message.to, message.tag), [])
+        if receive := next((posted for posted in expected if posted.accepts(message)), None):
+            expected.remove(receive)
+            self._assign(message, receive)
+            if wait is receive:
                 group.scheduler.wake(receiver, message.arrival[0])
         elif (
             isinstance(wait, Expectation) and wait.mailbox is self and wait.tag == message.tag and wait.accepts(message)
         ):
             group.scheduler.wake(receiver, message.arrival[0])
 
-    def expect(self, wanted: Expectation) -> None:
-        """Keep the next message that `wanted` accepts for it, whoever else receives meanwhile."""
-        message = self.first(wanted)
+    def expect(self, receive: Expectation) -> None:
+        """Reserve the next matching message for the non-blocking `receive`, so that no other receive takes it."""
+        message = self.first(receive)
         if message is None:
-            self._expected.setdefault((wanted.to, wanted.tag), []).append(wanted)
+            self._posted.setdefault((receive.to, receive.tag), []).append(receive)
             return
-        self._assign(message, wanted)
-        sender = wanted.group.strand(message.source)
+        self._assign(message, receive)
+        sender = receive.group.strand(message.source)
         if sender.wait is message:
-            wanted.group.scheduler.wake(sender, max(message.arrival[0], wanted.group.strand(wanted.to).clock))
+            receive.group.scheduler.wake(sender, max(message.arrival[0], receive.group.strand(receive.to).clock))
 
     def has_left(self, message: Message) -> bool:
-        """Whether the sender of `message` may write its tensor again: it was taken, or came where it is expected."""
-        if not message.taken and _comes(message) <= message.group.strand(message.source).clock:
+        """Return whether the sender may reuse its tensor: the message was taken, or has reached a posted receive."""
+        if not message.taken and _get_delivery_time(message) <= message.group.strand(message.source).clock:
             message.taken = True
-            message.x = message.x.clone()  # for the receiver, who has not asked yet
+            message.x = message.x.clone()  # The receiver has not copied the data yet.
         return message.taken
 
     def stand(self, message: Message) -> None:
-        """Let the sender of `message` stand still until it has left.
-
-        Raises:
-            PeerLost: the receiver died before.
-        """
+        """Block the sender until it may reuse the message's tensor. Raise PeerLost if the receiver fails first."""
         group = message.group
         sender = group.strand(message.source)
-        stood = sender.clock
+        blocked_since = sender.clock
         try:
             while not self.has_left(message):
-                group.scheduler.wait(sender, message, _comes(message))
+                group.scheduler.wait(sender, message, _get_delivery_time(message))
         except BaseException:
             self.withdraw(message)
             raise
         finally:
-            _enter("send", group.ledger, sender, stood, message)
+            _record_blocked_time("send", group.ledger, sender, blocked_since, message)
 
     def withdraw(self, message: Message) -> None:
-        """Take `message` off its way, if it still is on it."""
+        """Remove `message` from its queue, or from the receive that it is matched to."""
         queue = self._queue(message.to, message.tag)
         if message.receive is not None:
             message.receive.message = None
         elif message in queue:
             queue.remove(message)
 
-    def is_there(self, wanted: Expectation) -> bool:
-        """Whether what `wanted` waits for has come, or never will."""
-        message = self.first(wanted)
+    def is_there(self, receive: Expectation) -> bool:
+        """Return whether `receive` would not block, because its message has arrived or can never arrive."""
+        message = self.first(receive)
         if message is None:
-            return wanted.source in wanted.group.lost() or wanted.group.revoked
-        return message.arrival[0] <= wanted.group.strand(wanted.to).clock
+            return receive.source in receive.group.lost() or receive.group.revoked
+        return message.arrival[0] <= receive.group.strand(receive.to).clock
 
-    def take(self, wanted: Expectation, timeout: float | None, known: frozenset[int]) -> Message:
-        """Wait for the first message to arrive that `wanted` accepts, and take it.
+    def take(self, receive: Expectation, timeout: float | None, known_failures: frozenset[int]) -> Message:
+        """Block until a message that matches `receive` arrives, then dequeue and return it.
 
-        The caller reads it before it does anything else, for from then on the sender may go on. `timeout` is in
-        seconds; `known` are the dead that the receiver has heard of already.
-
-        Raises:
-            ReceiveTimeout: nothing came in time.
-            PeerLost: the source is dead; or, without a source, a rank that is not `known` is.
+        The caller must copy the data immediately, because the sender may then reuse its tensor. Raise ReceiveTimeout
+        after `timeout` seconds. Raise PeerLost if the source has failed or, when any source is accepted, if a rank
+        outside `known_failures` has failed.
         """
-        group, strand = wanted.group, wanted.group.strand(wanted.to)
+        group, coroutine = receive.group, receive.group.strand(receive.to)
         if group.revoked:
             raise PeerLost(group.lost())
-        asked, message = strand.clock, None
+        start, message = coroutine.clock, None
         try:
-            message = self._await(wanted, timeout, known)
+            message = self._wait_for_message(receive, timeout, known_failures)
         finally:
-            _enter("recv", group.ledger, strand, asked, message)
+            _record_blocked_time("recv", group.ledger, coroutine, start, message)
         if message.receive is None:
-            self._queue(wanted.to, wanted.tag).remove(message)
+            self._queue(receive.to, receive.tag).remove(message)
         message.taken = True
         sender = group.strand(message.source)
         if sender.wait is message:
-            group.scheduler.wake(sender, strand.clock)
+            group.scheduler.wake(sender, coroutine.clock)
         return message
 
-    def _await(self, wanted: Expectation, timeout: float | None, known: frozenset[int]) -> Message:
-        """The message that `take` takes, once it is there."""
-        group, strand = wanted.group, wanted.group.strand(wanted.to)
-        deadline = math.inf if timeout is None else strand.clock + timeout
+    def _wait_for_message(self, receive: Expectation, timeout: float | None, known_failures: frozenset[int]) -> Message:
+        """Block until a message that matches `receive` has arrived, and return it without dequeuing it."""
+        group, coroutine = receive.group, receive.group.strand(receive.to)
+        deadline = math.inf if timeout is None else coroutine.clock + timeout
         waited = False
-        while (message := self.first(wanted)) is None or message.arrival[0] > strand.clock:
+        while (message := self.first(receive)) is None or message.arrival[0] > coroutine.clock:
             if message is None:
-                self._check_lost(wanted, known)
-            if waited and strand.clock >= deadline:
+                self._check_lost(receive, known_failures)
+            if waited and coroutine.clock >= deadline:
                 raise ReceiveTimeout(
-                    f"rank {wanted.to} got no message within {timeout} s: {wanted.describe()} is still open."
+                    f"Rank {receive.to} received no message within {timeout} s in {receive.describe()}."
                 )
-            # Even a timeout of 0 waits for its turn, or a rank that polls would never let the others send.
-            group.scheduler.wait(strand, wanted, min(deadline, message.arrival[0] if message else math.inf))
+            # Yield even with a timeout of 0. Otherwise a polling rank would never let the others send.
+            group.scheduler.wait(coroutine, receive, min(deadline, message.arrival[0] if message else math.inf))
             waited = True
         return message
 
-    def first(self, wanted: Expectation) -> Message | None:
-        """The message that is kept for `wanted`, or arrives first of those under way that it accepts."""
-        return wanted.message or next(filter(wanted.accepts, self._queue(wanted.to, wanted.tag)), None)
+    def first(self, receive: Expectation) -> Message | None:
+        """Return the message reserved for `receive`, or else the matching message that arrives first, if any."""
+        return receive.message or next(filter(receive.accepts, self._queue(receive.to, receive.tag)), None)
 
-    def _assign(self, message: Message, wanted: Expectation) -> None:
+    def _assign(self, message: Message, receive: Expectation) -> None:
         self._queue(message.to, message.tag).remove(message)
-        message.receive, wanted.message = wanted, message
+        message.receive, receive.message = receive, message
 
     def _queue(self, to: int, tag: int) -> list[Message]:
-        """The messages for `to` with `tag`, by time of arrival, then in the order of sending."""
+        """Return the queue of messages for rank `to` with `tag`, sorted by arrival time and then by send order."""
         return self._queues.setdefault((to, tag), [])
 
     def _dispatch(self, message: Message, now: float) -> None:
@@ -218,94 +204,96 @@ class Mailbox:
         source, to = group.members[message.source], group.members[message.to]
         self._sent += 1
         begin, end = group.links.transfer("send", message.x.nbytes, source, to, now)
-        way = message.source, message.to, message.tag
-        end = self._ends[way] = max(end, self._ends.get(way, end))  # none overtakes another, as in MPI
+        channel = message.source, message.to, message.tag
+        end = self._ends[channel] = max(
+            end, self._ends.get(channel, end)
+        )  # As in MPI, messages do not overtake each other.
         message.transfer = Transfer(begin, end)
         message.arrival = (end, self._sent)
         group.sent(source, message.x.nbytes)
         insort(self._queue(message.to, message.tag), message, key=attrgetter("arrival"))
 
-    def _check_lost(self, wanted: Expectation, known: frozenset[int]) -> None:
-        lost = wanted.group.lost()
-        news = lost - known if wanted.source is None else lost & {wanted.source}
-        if news:
+    def _check_lost(self, receive: Expectation, known_failures: frozenset[int]) -> None:
+        lost = receive.group.lost()
+        new_failures = lost - known_failures if receive.source is None else lost & {receive.source}
+        if new_failures:
             raise PeerLost(lost)
 
 
-def _comes(message: Message) -> float:
-    """When `message` arrives, if somebody has started to receive it and lives."""
+def _get_delivery_time(message: Message) -> float:
+    """Return the arrival time of `message` if a running rank has posted a receive for it, and infinity otherwise."""
     expected = message.receive is not None and not message.group.strand(message.to).stopped
     return message.arrival[0] if expected else math.inf
 
 
-def _enter(name: str, ledger: Ledger, strand: Strand, since: float, message: Message | None) -> None:
-    """Put what `strand` did until now on the books: it waited, while `message` was under way it communicated."""
+def _record_blocked_time(name: str, ledger: Ledger, coroutine: Strand, since: float, message: Message | None) -> None:
+    """Record a rank's blocked time in the ledger: as communicating while `message` was in flight, else as waiting."""
     begin, end = message.transfer if message else (math.inf, math.inf)
-    begin, end = (min(max(at, since), strand.clock) for at in (begin, end))
-    ledger.span(strand.rank, "waiting", name, since, begin)
-    ledger.span(strand.rank, "communicating", name, begin, end)
-    ledger.span(strand.rank, "waiting", name, end, strand.clock)
+    begin, end = (min(max(at, since), coroutine.clock) for at in (begin, end))
+    ledger.span(coroutine.rank, "waiting", name, since, begin)
+    ledger.span(coroutine.rank, "communicating", name, begin, end)
+    ledger.span(coroutine.rank, "waiting", name, end, coroutine.clock)
 
 
 Read = Callable[[Message], None]
-"""Copies a message to where its receiver wants it, or raises."""
+"""A callback that copies a message into the receiver's buffer, or raises if it does not fit."""
 
 
 Hear = Callable[[frozenset[int]], None]
-"""Notes that this rank has heard of the death of these."""
+"""A callback that records the failed ranks that have been reported to this rank."""
 
 
 class Sending:
-    """A message under way: done when it has come where a receive was started."""
+    """The request of a non-blocking send, which completes when the message has reached a posted receive."""
 
-    def __init__(self, mailbox: Mailbox, message: Message, hear: Hear) -> None:
-        self._mailbox, self._message, self._hear = mailbox, message, hear
+    def __init__(self, mailbox: Mailbox, message: Message, on_failure: Hear) -> None:
+        self._mailbox, self._message, self._on_failure = mailbox, message, on_failure
 
     def done(self) -> bool:
-        """Whether its tensor may be written again.
-
-        Raises:
-            PeerLost: the receiver has died before.
-        """
+        """Return whether the sent tensor may be reused. Raise PeerLost if the receiver failed before delivery."""
         if not self._message.taken and self._message.to in (lost := self._message.group.lost()):
             self._mailbox.withdraw(self._message)
-            self._hear(lost)
+            self._on_failure(lost)
             raise PeerLost(lost)
         return self._mailbox.has_left(self._message)
 
     def wait(self) -> None:
-        """Stand still until then."""
+        """Block until the sent tensor may be reused."""
         if not self.done():
-            with _hearing(self._hear):
+            with _report_failures(self._on_failure):
                 self._mailbox.stand(self._message)
 
 
 class Receiving:
-    """A message that is expected: done when it has come and was copied. When it has failed, each call says so."""
+    """The request of a non-blocking receive. If the receive fails, every later call raises the same error."""
 
-    def __init__(self, mailbox: Mailbox, wanted: Expectation, read: Read, hear: Hear) -> None:
-        self._mailbox, self._wanted, self._read, self._hear, self._over = mailbox, wanted, read, hear, False
+    def __init__(self, mailbox: Mailbox, receive: Expectation, read: Read, on_failure: Hear) -> None:
+        self._mailbox, self._receive, self._read, self._on_failure, self._finished = (
+            mailbox,
+            receive,
+            read,
+            on_failure,
+            False,
+        )
         self._error: CommunicationError | None = None
-        mailbox.expect(wanted)
+        mailbox.expect(receive)
 
     def done(self) -> bool:
-        """Whether it is here; then it was copied.
+        """Return whether the message has arrived, and copy it into the buffer if so.
 
-        Raises:
-            PeerLost: its sender has died, and nothing is under way.
-            CommunicationError: it does not fit.
+        Raise PeerLost if the sender failed before sending, and CommunicationError if the message does not fit.
         """
-        if self._over or self._mailbox.is_there(self._wanted):
+        if self._finished or self._mailbox.is_there(self._receive):
             self.wait()
-        return self._over
+        return self._finished
 
     def wait(self) -> None:
-        """Stand still until it is here. Raises as `done`."""
-        if not self._over:
-            self._over = True
+        """Block until the message has arrived, and copy it into the buffer. Raise the same errors as `done`."""
+        if not self._finished:
+            self._finished = True
             try:
-                with _hearing(self._hear):
-                    self._read(self._mailbox.take(self._wanted, None, frozenset()))
+                with _report_failures(self._on_failure):
+                    self._read(self._mailbox.take(self._receive, None, frozenset()))
             except CommunicationError as error:
                 self._error = error
         if self._error is not None:
@@ -313,9 +301,9 @@ class Receiving:
 
 
 @contextmanager
-def _hearing(hear: Hear) -> Iterator[None]:
+def _report_failures(on_failure: Hear) -> Iterator[None]:
     try:
         yield
     except PeerLost as lost:
-        hear(lost.ranks)
+        on_failure(lost.ranks)
         raise

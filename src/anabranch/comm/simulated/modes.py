@@ -1,6 +1,6 @@
-"""torch's grad mode and inference mode, kept apart for greenlets, which share one thread and so its modes.
+"""Saving and restoring torch's thread-local grad and inference modes, which greenlets would otherwise share.
 
-Not kept apart: autocast, the default random generator, the number of threads.
+Autocast, the default RNG and the number of threads remain shared between greenlets.
 """
 
 import threading
@@ -10,14 +10,17 @@ import torch
 
 
 class Modes(NamedTuple):
-    """What a `with torch.no_grad()` or `torch.inference_mode()` block changes in its thread."""
+    """The thread-local flags that `torch.no_grad()` and `torch.inference_mode()` set."""
 
     grad: bool
     inference: bool
 
 
 class _Guard(threading.local):
-    """The inference guard in force. Its end would set the mode again, so it lives until the next one begins."""
+    """The holder of the active inference-mode guard.
+
+    Destroying a guard would reset the mode, so each guard is kept alive until the next one replaces it.
+    """
 
     held: torch.inference_mode | None = None
 
@@ -26,12 +29,12 @@ _guard = _Guard()
 
 
 def current() -> Modes:
-    """The modes of this thread."""
+    """Return this thread's grad and inference modes."""
     return Modes(torch.is_grad_enabled(), torch.is_inference_mode_enabled())
 
 
 def restore(modes: Modes) -> None:
-    """Put this thread into `modes`."""
+    """Set this thread's grad and inference modes to `modes`."""
     if torch.is_inference_mode_enabled() != modes.inference:
         _enter_inference(modes.inference)
     if torch.is_grad_enabled() != modes.grad:

@@ -1,9 +1,10 @@
-"""Greenlets in virtual time: exactly one strand runs, the runnable one whose clock is least.
+"""A virtual-time scheduler with one greenlet per rank, which always runs the runnable rank with the earliest clock.
 
-Ties go to the strand that has had fewer turns at that instant, then to the lower rank: without the turns a rank that
-polls without computing would starve the others of its instant for ever.
+Ties go to the rank that has had fewer turns at that instant, and then to the lower rank. Without counting turns, a rank
+that polls without computing would starve the other ranks forever.
 
-A blocking strand switches straight to the next one, not by way of the scheduler, which halves the switches.
+A blocking rank switches directly to the next rank instead of through the scheduler's greenlet, which halves the number
+of switches.
 """
 
 import heapq
@@ -16,37 +17,51 @@ from typing import Protocol
 
 from greenlet import GreenletExit, getcurrent, greenlet
 
-from anabranch.comm.costs import Fate, RankDied
+from anabranch.comm.costs import RankDied, ScheduledFailure
 from anabranch.comm.simulated import modes
 from anabranch.errors import DeadlockError
 
-NO_FATES: Mapping[int, Fate] = MappingProxyType({})
+NO_FATES: Mapping[int, ScheduledFailure] = MappingProxyType({})
 
 MAX_STATES = 8
 MAX_SPANS = 6
 
 
 class Wait(Protocol):
-    """What a blocked strand waits for."""
+    """An operation on which a simulated rank is blocked."""
 
     def describe(self) -> str:
-        """For example `recv from rank 0 (tag 0)`."""
+        """Describe the operation for deadlock messages, such as `recv from rank 0 (tag 0)`."""
         ...
 
 
 class Strand:
-    """One rank's thread of control: a greenlet with a virtual clock in seconds."""
+    """The greenlet and scheduling state of one simulated rank.
+
+    Attributes:
+        clock: Virtual time in seconds.
+        stops: Virtual time of the rank's scheduled failure.
+        noticed: Virtual time at which the other ranks detect that failure.
+        turn: Number of turns that the rank has had at the current virtual time.
+        seconds: Real seconds that the rank has run in its completed turns.
+        due: Virtual time at which the rank is scheduled to resume.
+        ticket: Version of the rank's valid queue entry.
+        wait: Operation on which the rank is blocked.
+        error: Exception to raise in the rank when it resumes.
+        stopped: Whether the scheduled failure has happened, detected or not.
+        dead: Whether the other ranks can detect that this rank has failed.
+    """
 
     __slots__ = (
         *("clock", "dead", "due", "error", "finished", "greenlet"),
         *("noticed", "rank", "seconds", "stopped", "stops", "ticket", "turn", "wait"),
     )
 
-    def __init__(self, rank: int, fate: Fate, clock: float) -> None:
+    def __init__(self, rank: int, failure: ScheduledFailure, clock: float) -> None:
         self.rank = rank
         self.greenlet: greenlet | None = None
         self.clock = clock
-        self.stops, self.noticed = fate.stops, fate.noticed
+        self.stops, self.noticed = failure.stops, failure.noticed
         self.turn = 0
         self.seconds = 0.0
         self.due = math.inf
@@ -59,24 +74,29 @@ class Strand:
 
 
 Entry = tuple[float, int, int, int]
-"""(time, turn, rank, ticket): a strand's place in the queue, stale once the strand's ticket has moved on."""
+"""A queue entry (time, turn, rank, ticket). It is stale once the rank's ticket has changed."""
 
 
 class Scheduler:
-    """Runs one program a strand until all have finished.
-
-    `on_stop` is told of each strand that stops at its foreseen time, while it still seems alive to the others;
-    `on_death` of each that they can know to be dead. `on_idle` is called while none can go on, and may wake some.
+    """A scheduler that runs one program per rank in virtual time until all have finished.
 
     Args:
-        size: number of strands.
-        fates: of those strands that stop at a foreseen time.
-        clocks: where each strand begins, in seconds; 0 unless given.
+        size: Number of ranks.
+        failures: Scheduled failures by rank.
+        clocks: Start time of each rank in seconds. Default: 0.
+
+    Attributes:
+        dead: Number of detected rank failures.
+        on_stop: Callback for a rank that reaches its scheduled failure, before the other ranks can detect it.
+        on_death: Callback for a rank whose failure has become detectable.
+        on_idle: Callback that runs while all ranks are blocked, and may wake some. Without it, that is a deadlock.
     """
 
-    def __init__(self, size: int, fates: Mapping[int, Fate] = NO_FATES, clocks: Sequence[float] = ()) -> None:
+    def __init__(
+        self, size: int, failures: Mapping[int, ScheduledFailure] = NO_FATES, clocks: Sequence[float] = ()
+    ) -> None:
         starts = clocks or [0.0] * size
-        self.strands = [Strand(rank, fates.get(rank, Fate()), starts[rank]) for rank in range(size)]
+        self.strands = [Strand(rank, failures.get(rank, ScheduledFailure()), starts[rank]) for rank in range(size)]
         self.dead = 0
         self.switches = 0
         self.on_stop: Callable[[Strand], None] = lambda _: None
@@ -87,204 +107,199 @@ class Scheduler:
         self._failure: BaseException | None = None
         self._closing = False
         self._hub = getcurrent()
-        self._since = 0.0  # when the running strand was switched to
+        self._resumed_at = 0.0  # The real time at which the running rank was resumed.
 
     def run(self, programs: Sequence[Callable[[], None]]) -> None:
-        """Run `programs`, one a strand, to their ends.
+        """Run one program per rank to completion.
 
-        Raises:
-            DeadlockError: every strand that has not finished waits for another one.
-            BaseException: what the first strand to fail raised, with a note that names the rank.
+        Raise DeadlockError if all unfinished ranks are blocked. If a program raises an exception, re-raise the first
+        one with a note that names the rank.
         """
-        before = modes.current()
+        initial_modes = modes.current()
         try:
-            for strand, program in zip(self.strands, programs, strict=True):
-                strand.greenlet = greenlet(self._body(strand, program, before), parent=self._hub)
-                strand.greenlet.gr_context = copy_context()
-                # Enter every greenlet from here: one that began on top of another's stack would inherit its depth.
-                strand.greenlet.switch()
-                self.schedule(strand, strand.clock, 0)
+            for coroutine, program in zip(self.strands, programs, strict=True):
+                coroutine.greenlet = greenlet(self._make_body(coroutine, program, initial_modes), parent=self._hub)
+                coroutine.greenlet.gr_context = copy_context()
+                # Start every greenlet from here. One started from another greenlet would inherit its stack depth.
+                coroutine.greenlet.switch()
+                self.schedule(coroutine, coroutine.clock, 0)
             while self._unfinished:
                 self._step()
         finally:
             self._close()
-            modes.restore(before)
+            modes.restore(initial_modes)
 
-    def turn_seconds(self, strand: Strand) -> float:
-        """Real seconds that the running `strand` has run for so far."""
-        return strand.seconds + time.perf_counter() - self._since
+    def turn_seconds(self, coroutine: Strand) -> float:
+        """Return the total real seconds for which the currently running `coroutine` has run."""
+        return coroutine.seconds + time.perf_counter() - self._resumed_at
 
-    def elapse(self, strand: Strand, seconds: float) -> None:
-        """Charge `seconds` to the running `strand`, and let those run first that come before it now."""
-        self.wait(strand, None, strand.clock + seconds)
+    def elapse(self, coroutine: Strand, seconds: float) -> None:
+        """Advance the running coroutine's clock by `seconds`, and first run the ranks that are due before then."""
+        self.wait(coroutine, None, coroutine.clock + seconds)
 
-    def wait(self, strand: Strand, wait: Wait | None, until: float = math.inf) -> None:
-        """Suspend the running `strand` until another one wakes it, or at the latest until its clock is `until`.
+    def wait(self, coroutine: Strand, wait: Wait | None, until: float = math.inf) -> None:
+        """Suspend the running `coroutine` until it is woken, or at the latest until virtual time `until`.
 
-        Raises:
-            Exception: what another strand gave to `interrupt`.
-            RankDied: the strand's foreseen end has come.
+        Raise the error passed to `interrupt`, if any, or RankDied when the rank's scheduled failure is reached.
         """
         if self._closing:
             raise GreenletExit
-        strand.wait = wait
-        self.wake(strand, min(until, strand.stops))
-        self._rest(strand)
-        if strand.clock >= strand.stops:
-            self._stop(strand)
-        strand.wait = None
-        if strand.error is not None:
-            error, strand.error = strand.error, None
+        coroutine.wait = wait
+        self.wake(coroutine, min(until, coroutine.stops))
+        self._yield_turn(coroutine)
+        if coroutine.clock >= coroutine.stops:
+            self._stop(coroutine)
+        coroutine.wait = None
+        if coroutine.error is not None:
+            error, coroutine.error = coroutine.error, None
             raise error
 
-    def wake(self, strand: Strand, at: float) -> None:
-        """Let the suspended `strand` go on at time `at`, or now if that is past, if it was not to go on earlier."""
-        at = max(at, strand.clock)
-        if at < strand.due:
-            self.schedule(strand, at, strand.turn + 1 if at == strand.clock else 0)
+    def wake(self, coroutine: Strand, at: float) -> None:
+        """Resume a suspended `coroutine` at time `at` (immediately if that is past), unless it is due earlier."""
+        at = max(at, coroutine.clock)
+        if at < coroutine.due:
+            self.schedule(coroutine, at, coroutine.turn + 1 if at == coroutine.clock else 0)
 
-    def interrupt(self, strand: Strand, at: float, error: Exception) -> None:
-        """Let the suspended `strand` raise `error` at time `at`, or now if that is past."""
-        if strand.stopped:
+    def interrupt(self, coroutine: Strand, at: float, error: Exception) -> None:
+        """Raise `error` in a suspended `coroutine` at time `at`, or immediately if that is past."""
+        if coroutine.stopped:
             return
-        strand.error = error
-        strand.due = math.inf
-        self.wake(strand, at)
+        coroutine.error = error
+        coroutine.due = math.inf
+        self.wake(coroutine, at)
 
-    def schedule(self, strand: Strand, at: float, turn: int) -> None:
-        """Let the suspended `strand` go on at exactly this place, whatever was planned for it but its end."""
-        if strand.stopped:
+    def schedule(self, coroutine: Strand, at: float, turn: int) -> None:
+        """Reschedule a suspended `coroutine` for time `at` and `turn`, or for its failure if that comes first."""
+        if coroutine.stopped:
             return
-        if at > strand.stops:
-            at, turn = strand.stops, 0
-        strand.ticket += 1
-        strand.due = at
-        heapq.heappush(self._queue, (at, turn, strand.rank, strand.ticket))
+        if at > coroutine.stops:
+            at, turn = coroutine.stops, 0
+        coroutine.ticket += 1
+        coroutine.due = at
+        heapq.heappush(self._queue, (at, turn, coroutine.rank, coroutine.ticket))
 
     def _pop(self) -> Strand | None:
-        """The strand that runs next, with its clock set; None: nothing is runnable."""
+        """Dequeue the next coroutine and advance its clock, or return None if none is runnable."""
         while self._queue:
             at, turn, rank, ticket = heapq.heappop(self._queue)
-            strand = self.strands[rank]
-            if ticket == strand.ticket:
-                strand.clock, strand.turn, strand.due = at, turn, math.inf
-                return strand
+            coroutine = self.strands[rank]
+            if ticket == coroutine.ticket:
+                coroutine.clock, coroutine.turn, coroutine.due = at, turn, math.inf
+                return coroutine
         return None
 
-    def _rest(self, strand: Strand) -> None:
-        """Let others run until it is the turn of `strand` again."""
-        if (following := self._pop()) is not strand:
-            strand.seconds += time.perf_counter() - self._since
-            self._switch(following)
-            self._since = time.perf_counter()
+    def _yield_turn(self, coroutine: Strand) -> None:
+        """Run other ranks until `coroutine` is next in the queue."""
+        if (next_coroutine := self._pop()) is not coroutine:
+            coroutine.seconds += time.perf_counter() - self._resumed_at
+            self._switch(next_coroutine)
+            self._resumed_at = time.perf_counter()
 
-    def _stop(self, strand: Strand) -> None:
-        """The end of `strand`, which the others learn of only later, or never.
-
-        Raises:
-            RankDied: always.
-        """
-        self.on_stop(strand)
-        strand.stops = math.inf
-        if strand.noticed < math.inf:
-            self.schedule(strand, max(strand.noticed, strand.clock), 0)
-        strand.stopped = True
-        self._rest(strand)
-        strand.wait = None
+    def _stop(self, coroutine: Strand) -> None:
+        """Stop `coroutine` at its scheduled failure, and raise RankDied once the other ranks can detect it."""
+        self.on_stop(coroutine)
+        coroutine.stops = math.inf
+        if coroutine.noticed < math.inf:
+            self.schedule(coroutine, max(coroutine.noticed, coroutine.clock), 0)
+        coroutine.stopped = True
+        self._yield_turn(coroutine)
+        coroutine.wait = None
         raise RankDied
 
-    def _switch(self, following: Strand | None) -> None:
-        """Hand over to `following`, or to the hub, and come back when this strand is next."""
-        own = modes.current()
+    def _switch(self, next_coroutine: Strand | None) -> None:
+        """Switch to `next_coroutine`, or to the scheduler's greenlet if None, and restore the grad modes on return."""
+        saved_modes = modes.current()
         self.switches += 1
-        target = following.greenlet if following is not None else self._hub
+        target = next_coroutine.greenlet if next_coroutine is not None else self._hub
         try:
             if target is not None:
                 target.switch()
         finally:
-            modes.restore(own)
+            modes.restore(saved_modes)
 
     def _step(self) -> None:
-        """One turn of the hub, which runs only when a strand has ended or none can go on."""
-        while (following := self._pop()) is None:
+        """Run one step of the scheduler's greenlet, which gets control only when a rank ends or all are blocked."""
+        while (next_coroutine := self._pop()) is None:
             if self.on_idle is None:
-                raise DeadlockError(deadlock_sentence(self._waits()))
+                raise DeadlockError(deadlock_sentence(self._describe_states()))
             self.on_idle()
-        self._switch(following)
+        self._switch(next_coroutine)
         if self._failure is not None:
             raise self._failure
 
-    def _waits(self) -> dict[int, str]:
+    def _describe_states(self) -> dict[int, str]:
         states = {s.rank: f"waits for {s.wait.describe()}" for s in self.strands if s.wait}
-        states |= {strand.rank: "has finished" for strand in self.strands if strand.finished}
-        states |= {strand.rank: "has stopped" for strand in self.strands if strand.stopped}
-        states |= {strand.rank: "is dead" for strand in self.strands if strand.dead}
+        states |= {coroutine.rank: "has finished" for coroutine in self.strands if coroutine.finished}
+        states |= {coroutine.rank: "has stopped" for coroutine in self.strands if coroutine.stopped}
+        states |= {coroutine.rank: "has failed" for coroutine in self.strands if coroutine.dead}
         return states
 
-    def _body(self, strand: Strand, program: Callable[[], None], before: modes.Modes) -> Callable[[], None]:
+    def _make_body(
+        self, coroutine: Strand, program: Callable[[], None], initial_modes: modes.Modes
+    ) -> Callable[[], None]:
         def body() -> None:
             try:
                 self._hub.switch()
-                modes.restore(before)
-                self._since = time.perf_counter()
+                modes.restore(initial_modes)
+                self._resumed_at = time.perf_counter()
                 program()
             except RankDied:
-                self._bury(strand)
+                self._mark_failed(coroutine)
             except BaseException as error:
                 if not self._closing:
-                    error.add_note(f"raised by rank {strand.rank} of {len(self.strands)}")
+                    error.add_note(f"Raised by rank {coroutine.rank} of {len(self.strands)}.")
                     self._failure = error
-            strand.finished = True
+            coroutine.finished = True
             self._unfinished -= 1
 
         return body
 
-    def _bury(self, strand: Strand) -> None:
-        strand.dead = True
-        strand.finished = True
+    def _mark_failed(self, coroutine: Strand) -> None:
+        coroutine.dead = True
+        coroutine.finished = True
         self.dead += 1
         if not self._closing:
-            self.on_death(strand)
+            self.on_death(coroutine)
 
     def _close(self) -> None:
-        """End every strand that is still suspended, its `finally` blocks included."""
+        """Terminate all suspended coroutines, running their `finally` blocks."""
         self._closing = True
-        for strand in self.strands:
-            if strand.greenlet is not None and not strand.greenlet.dead:
-                strand.greenlet.throw(GreenletExit)
-            strand.greenlet = None
+        for coroutine in self.strands:
+            if coroutine.greenlet is not None and not coroutine.greenlet.dead:
+                coroutine.greenlet.throw(GreenletExit)
+            coroutine.greenlet = None
 
 
 def deadlock_sentence(states: Mapping[int, str]) -> str:
-    """The sentence for `states`: what each rank does, such as `waits for barrier #2 (1 of 2 arrived)`.
+    """Format a deadlock message from each rank's state, such as `waits for barrier #2 (1 of 2 arrived)`.
 
-    Ranks that do the same are named together; at most `MAX_STATES` different things are told.
+    Ranks in the same state are listed together, and at most `MAX_STATES` states are shown.
     """
     groups: dict[str, list[int]] = {}
     for rank in sorted(states):
         groups.setdefault(states[rank], []).append(rank)
-    # Waiting ranks first: those that have finished explain the others, and would read oddly alone in front.
+    # List the blocked ranks first. Finished and failed ranks follow as the explanation.
     order = sorted(groups, key=lambda state: (not state.startswith("waits"), groups[state][0]))
-    told = [f"{name_ranks(groups[state])} {_verb(state, len(groups[state]))}" for state in order[:MAX_STATES]]
-    left = sum(len(groups[state]) for state in order[MAX_STATES:])
-    if left:
-        told.append(f"and {left} more {'rank' if left == 1 else 'ranks'}")
-    return f"deadlock: {'; '.join(told)}"
+    clauses = [f"{name_ranks(groups[state])} {_conjugate(state, len(groups[state]))}" for state in order[:MAX_STATES]]
+    omitted = sum(len(groups[state]) for state in order[MAX_STATES:])
+    if omitted:
+        clauses.append(f"and {omitted} more {'rank' if omitted == 1 else 'ranks'}")
+    return f"Deadlock: {'; '.join(clauses)}."
 
 
 def name_ranks(ranks: Iterable[int]) -> str:
-    """`rank 3`, or `ranks 0-4 and 7`, or with very many gaps `ranks 0, 2, 4, 6, 8, 10 and 34 more`."""
+    """Format ranks compactly: `rank 3`, `ranks 0-4 and 7`, or `ranks 0, 2, 4, 6, 8, 10 and 34 more`."""
     numbers = sorted(ranks)
-    spans = _spans(numbers)
+    spans = _find_ranges(numbers)
     names = [str(first) if first == last else f"{first}-{last}" for first, last in spans[:MAX_SPANS]]
-    left = sum(last - first + 1 for first, last in spans[MAX_SPANS:])
-    if left:
-        names.append(f"{left} more")
+    omitted = sum(last - first + 1 for first, last in spans[MAX_SPANS:])
+    if omitted:
+        names.append(f"{omitted} more")
     listed = names[0] if len(names) == 1 else f"{', '.join(names[:-1])} and {names[-1]}"
     return f"{'rank' if len(numbers) == 1 else 'ranks'} {listed}"
 
 
-def _spans(numbers: list[int]) -> list[tuple[int, int]]:
+def _find_ranges(numbers: list[int]) -> list[tuple[int, int]]:
     spans: list[tuple[int, int]] = []
     for number in numbers:
         if spans and number == spans[-1][1] + 1:
@@ -294,7 +309,7 @@ def _spans(numbers: list[int]) -> list[tuple[int, int]]:
     return spans
 
 
-def _verb(state: str, count: int) -> str:
+def _conjugate(state: str, count: int) -> str:
     if count == 1:
         return state
     verb, _, rest = state.partition(" ")

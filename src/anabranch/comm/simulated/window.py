@@ -1,7 +1,7 @@
-"""Windows between simulated ranks: an operation happens at once, at its end in virtual time.
+"""One-sided windows for simulated ranks. Each operation takes effect atomically at its end in virtual time.
 
-What was started and goes on is put down in a list and done by the next operation of any rank that comes after its end,
-before that one: nobody could have seen the difference.
+A non-blocking operation is queued, and applied just before the first access by any rank after its end time. No rank can
+observe the delay.
 """
 
 import heapq
@@ -19,115 +19,115 @@ Deed = Callable[[], None]
 
 
 class Memories:
-    """The memories of all ranks of one window, with what is going to be done to them."""
+    """The buffers of all ranks of one window, and the queue of pending operations on them."""
 
     def __init__(self, tensors: Sequence[Tensor]) -> None:
         self.tensors = tensors
         self._due: list[tuple[float, int, Deed]] = []
         self._numbers = count()
 
-    def plan(self, at: float, deed: Deed) -> None:
-        """Do `deed` at the time `at`, in virtual seconds."""
-        heapq.heappush(self._due, (at, next(self._numbers), deed))
+    def plan(self, at: float, action: Deed) -> None:
+        """Queue `action` to run at virtual time `at`, in seconds."""
+        heapq.heappush(self._due, (at, next(self._numbers), action))
 
     def settle(self, now: float) -> None:
-        """Do all that was to be done by `now`, in its order."""
+        """Run all queued actions that are due by `now`, in chronological order."""
         while self._due and self._due[0][0] <= now:
             heapq.heappop(self._due)[2]()
 
 
 class SimulatedWindow:
-    """The memories of all ranks, seen by `rank`: see `anabranch.comm.base.Window`."""
+    """One simulated rank's handle on a window. It implements `anabranch.comm.base.Window`."""
 
-    def __init__(self, group: Group, rank: int, memories: Memories) -> None:
+    def __init__(self, group: Group, rank: int, memory: Memories) -> None:
         self._group = group
-        self._strand = group.strand(rank)
-        self._memories = memories
-        self._local = memories.tensors[rank]
+        self._coroutine = group.strand(rank)
+        self._memory = memory
+        self._local = memory.tensors[rank]
 
     @property
     def local(self) -> Tensor:
-        """This rank's memory [n], as it is now."""
-        self._memories.settle(self._strand.clock)
+        """The local buffer [n] of this rank, after all operations that have completed by now."""
+        self._memory.settle(self._coroutine.clock)
         return self._local
 
     def get(self, owner: int, out: Tensor, start: int = 0) -> None:
         """Copy `owner`'s elements `[start : start + len(out)]` into `out`."""
-        part = self._part("get", owner, out, start)
-        self._take_turn("get", owner, out.nbytes)
-        _copy(part, out)
+        region = self._get_region("get", owner, out, start)
+        self._wait_for_transfer("get", owner, out.nbytes)
+        _copy(region, out)
 
     def put(self, owner: int, x: Tensor, start: int = 0) -> None:
-        """Overwrite `owner`'s elements from `start` on with `x`."""
-        part = self._part("put", owner, x, start)
-        self._take_turn("put", owner, x.nbytes)
-        _copy(x, part)
+        """Overwrite `owner`'s elements at offset `start` with `x`."""
+        region = self._get_region("put", owner, x, start)
+        self._wait_for_transfer("put", owner, x.nbytes)
+        _copy(x, region)
 
     def accumulate(self, owner: int, x: Tensor, start: int = 0) -> None:
-        """Add `x` to `owner`'s elements from `start` on."""
-        part = self._part("accumulate", owner, x, start)
-        self._take_turn("accumulate", owner, x.nbytes)
-        _add(x, part)
+        """Add `x` to `owner`'s elements at offset `start`."""
+        region = self._get_region("accumulate", owner, x, start)
+        self._wait_for_transfer("accumulate", owner, x.nbytes)
+        _add(x, region)
 
     def get_accumulate(self, owner: int, x: Tensor, out: Tensor, start: int = 0) -> None:
-        """Add `x` to `owner`'s elements from `start` on, with what they were before in `out`."""
+        """Add `x` to `owner`'s elements at offset `start`, and write their previous values to `out`."""
         check_exchange(x, out)
-        part = self._part("get_accumulate", owner, x, start)
-        self._take_turn("get_accumulate", owner, x.nbytes)
-        _copy(part, out)
-        _add(x, part)
+        region = self._get_region("get_accumulate", owner, x, start)
+        self._wait_for_transfer("get_accumulate", owner, x.nbytes)
+        _copy(region, out)
+        _add(x, region)
 
     def start_get(self, owner: int, out: Tensor, start: int = 0) -> Request:
-        """As `get`, which goes on while this rank computes; inside a node it is this rank that copies."""
-        part = self._part("get", owner, out, start)
-        return self._start("get", owner, out.nbytes, lambda: _copy(part, out))
+        """Start a non-blocking `get`. Within a node it blocks, because this rank does the copying itself."""
+        region = self._get_region("get", owner, out, start)
+        return self._start("get", owner, out.nbytes, lambda: _copy(region, out))
 
     def start_accumulate(self, owner: int, x: Tensor, start: int = 0) -> Request:
-        """As `accumulate`, which goes on while this rank computes; inside a node it is this rank that adds."""
-        part = self._part("accumulate", owner, x, start)
-        return self._start("accumulate", owner, x.nbytes, lambda: _add(x, part))
+        """Start a non-blocking `accumulate`. Within a node it blocks, because this rank does the addition itself."""
+        region = self._get_region("accumulate", owner, x, start)
+        return self._start("accumulate", owner, x.nbytes, lambda: _add(x, region))
 
     def fetch_add(self, owner: int, index: int, by: int) -> int:
-        """Add `by` to one element of an int64 window and return the value before."""
-        check_rank(owner, len(self._memories.tensors), "the window's owner")
-        memory = self._memories.tensors[owner]
+        """Add `by` to one element of an int64 window, and return the previous value."""
+        check_rank(owner, len(self._memory.tensors), "the window's owner")
+        memory = self._memory.tensors[owner]
         check_counter(memory, owner, index, memory.numel())
-        self._take_turn("fetch_add", owner, memory.element_size())
-        before = int(memory[index])
-        memory[index] = before + by
-        return before
+        self._wait_for_transfer("fetch_add", owner, memory.element_size())
+        previous = int(memory[index])
+        memory[index] = previous + by
+        return previous
 
-    def _part(self, operation: str, owner: int, x: Tensor, start: int) -> Tensor:
-        """The part of `owner`'s memory that `operation` on `x` is about."""
-        check_rank(owner, len(self._memories.tensors), "the window's owner")
-        memory = self._memories.tensors[owner]
-        held, wanted = memory.numel(), x.numel()
-        check_slice(x, start, memory, owner, held, operation)
-        return memory if wanted == held else memory.narrow(0, start, wanted)
+    def _get_region(self, operation: str, owner: int, x: Tensor, start: int) -> Tensor:
+        """Validate the arguments of `operation`, and return the slice of `owner`'s buffer that it accesses."""
+        check_rank(owner, len(self._memory.tensors), "the window's owner")
+        memory = self._memory.tensors[owner]
+        length, num_elements = memory.numel(), x.numel()
+        check_slice(x, start, memory, owner, length, operation)
+        return memory if num_elements == length else memory.narrow(0, start, num_elements)
 
-    def _take_turn(self, operation: str, owner: int, size: int) -> None:
-        """Let the time of the operation pass; what others have started and ended in it is done then."""
-        asked = self._strand.clock
+    def _wait_for_transfer(self, operation: str, owner: int, size: int) -> None:
+        """Block for the duration of the transfer, then apply the queued operations that have completed meanwhile."""
+        requested_at = self._coroutine.clock
         begin, end = self._transfer(operation, owner, size)
-        self._stand(operation, asked, begin, end)
-        self._memories.settle(self._strand.clock)
+        self._block(operation, requested_at, begin, end)
+        self._memory.settle(self._coroutine.clock)
         self._check_alive(owner)
 
-    def _start(self, operation: str, owner: int, size: int, deed: Deed) -> "_Started":
-        group, asked = self._group, self._strand.clock
+    def _start(self, operation: str, owner: int, size: int, action: Deed) -> "_WindowRequest":
+        group, requested_at = self._group, self._coroutine.clock
         begin, end = self._transfer(operation, owner, size)
-        if end <= asked:  # at once, while the tensor is in the cache
-            self._memories.settle(asked)
-            deed()
+        if end <= requested_at:  # Apply it immediately, while the tensor is in the cache.
+            self._memory.settle(requested_at)
+            action()
         else:
-            self._memories.plan(end, deed)
-            if group.links.same_node(self._strand.rank, group.members[owner]):
-                self._stand(operation, asked, begin, end)
-        return _Started(self, operation, owner, begin, end)
+            self._memory.plan(end, action)
+            if group.links.same_node(self._coroutine.rank, group.members[owner]):
+                self._block(operation, requested_at, begin, end)
+        return _WindowRequest(self, operation, owner, begin, end)
 
     def _transfer(self, operation: str, owner: int, size: int) -> tuple[float, float]:
-        group, rank = self._group, self._strand.rank
-        begin, end = group.links.transfer(operation, size, rank, group.members[owner], self._strand.clock)
+        group, rank = self._group, self._coroutine.rank
+        begin, end = group.links.transfer(operation, size, rank, group.members[owner], self._coroutine.clock)
         target = group.members[owner]
         if operation != "get" and target != rank:
             group.ledger.sent(rank, size)
@@ -135,44 +135,40 @@ class SimulatedWindow:
             group.ledger.sent(target, size)
         return begin, end
 
-    def _stand(self, operation: str, asked: float, begin: float, end: float) -> None:
-        strand, ledger = self._strand, self._group.ledger
+    def _block(self, operation: str, requested_at: float, begin: float, end: float) -> None:
+        coroutine, ledger = self._coroutine, self._group.ledger
         try:
-            self._group.scheduler.elapse(strand, end - asked)
+            self._group.scheduler.elapse(coroutine, end - requested_at)
         finally:
-            at = min(max(begin, asked), strand.clock)
-            ledger.span(strand.rank, "waiting", operation, asked, at)
-            ledger.span(strand.rank, "communicating", operation, at, strand.clock)
+            at = min(max(begin, requested_at), coroutine.clock)
+            ledger.span(coroutine.rank, "waiting", operation, requested_at, at)
+            ledger.span(coroutine.rank, "communicating", operation, at, coroutine.clock)
 
     def _check_alive(self, owner: int) -> None:
         if owner in (lost := self._group.lost()):
             raise PeerLost(lost)
 
 
-class _Started:
-    """An operation that its rank has started; it ends at a time that is known."""
+class _WindowRequest:
+    """The request of a non-blocking window operation, whose end time is known when it starts."""
 
     def __init__(self, window: SimulatedWindow, operation: str, owner: int, begin: float, end: float) -> None:
         self._window, self._operation, self._owner, self._begin, self._end = window, operation, owner, begin, end
 
     def done(self) -> bool:
-        """Whether its time has come.
-
-        Raises:
-            PeerLost: the memory's owner is dead.
-        """
+        """Return whether the operation's end time has been reached. If so, raise PeerLost if the owner has failed."""
         window = self._window
-        if window._strand.clock < self._end:
+        if window._coroutine.clock < self._end:
             return False
-        window._memories.settle(window._strand.clock)
+        window._memory.settle(window._coroutine.clock)
         window._check_alive(self._owner)
         return True
 
     def wait(self) -> None:
-        """Stand still until its time has come."""
+        """Block until the operation's end time."""
         window = self._window
-        if (now := window._strand.clock) < self._end:
-            window._stand(self._operation, now, self._begin, self._end)
+        if (now := window._coroutine.clock) < self._end:
+            window._block(self._operation, now, self._begin, self._end)
         self.done()
 
 
@@ -186,5 +182,8 @@ def _add(x: Tensor, to: Tensor) -> None:
 
 
 def _flat(x: Tensor) -> Tensor:
-    """A view takes longer than the copy of a small shard, and every step has two for each worker."""
+    """Flatten `x`, skipping the view if it is already 1-D.
+
+    Creating a view takes longer than copying a small shard, and every step needs two per worker.
+    """
     return x if x.ndim == 1 else x.view(-1)

@@ -1,12 +1,13 @@
-"""A world of ranks in one process and one thread, in virtual time: deterministic, and no rank can hang unnoticed.
+"""The simulated backend: all ranks run deterministically in one thread in virtual time, and deadlocks are detected.
 
-Meta tensors, which have a size but no memory, are charged like others and not touched: thousands of ranks that only
-want to know their time need no memory for their models.
+Meta tensors cost as much time as real ones, but no data is moved. A timing-only simulation of thousands of ranks
+therefore needs no memory for their models.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import cached_property, partial
+from types import MappingProxyType
 from typing import TypeVar, cast
 
 import torch
@@ -15,7 +16,7 @@ from torch import Tensor
 from anabranch.comm import checks
 from anabranch.comm import checks as records
 from anabranch.comm.base import Feature, Json, Op, Request, Spent, Window
-from anabranch.comm.costs import Account, Costs, Fate, Ledger, Links, ZeroCosts
+from anabranch.comm.costs import Account, Costs, Ledger, Links, ScheduledFailure, ZeroCosts
 from anabranch.comm.reduce import reduce_in_order
 from anabranch.comm.simulated.group import (
     Call,
@@ -39,17 +40,53 @@ R = TypeVar("R")
 
 
 class SimulatedWorld:
-    """`size` simulated ranks. Each `run` is a world of its own.
+    """A group of `size` simulated ranks that run in one process, in virtual time.
+
+    Each call of `run` is an independent, deterministic simulation.
 
     Args:
-        size: number of ranks.
-        costs: of communication; by default it takes no time.
-        fates: of the ranks that stop at a foreseen time.
-        spans: the most spans of time that the ledger keeps.
-        start: where each rank stood when an earlier run was broken off; by default they begin at 0 seconds.
+        size: Number of ranks.
+        costs: Communication cost model. Default: communication takes no time.
+        failures: Scheduled failures by rank. Default: no rank fails.
+        fates: Deprecated alias of `failures`.
+        spans: Maximum number of timeline spans that the ledger records. Default: 0, which records only totals.
+        start: Each rank's clock and totals from an interrupted simulation. Default: all ranks start at 0 seconds.
 
     Attributes:
-        ledger: of the last `run`: what its ranks spent their time on.
+        ledger: Record of how each rank spent its virtual time in the last `run`.
+
+    Raises:
+        UsageError: If `size` is less than 1, or if failures are passed under both names.
+
+    Example:
+        Each rank computes for a different time, and then all of them sum a tensor:
+
+        >>> import torch
+        >>> from anabranch.comm import SimulatedWorld
+        >>> def program(comm):
+        ...     comm.elapse(comm.rank + 1.0)
+        ...     x = torch.tensor([comm.rank])
+        ...     comm.allreduce(x)
+        ...     return x.item(), comm.clock()
+        >>> world = SimulatedWorld(3)
+        >>> world.run(program)
+        [(3, 3.0), (3, 3.0), (3, 3.0)]
+        >>> [account.waiting for account in world.ledger.accounts()]
+        [2.0, 1.0, 0.0]
+
+        Rank 2 fails after 0.5 seconds, and the survivors continue without it:
+
+        >>> from anabranch.comm import ScheduledFailure
+        >>> from anabranch.errors import PeerLost
+        >>> def count_survivors(comm):
+        ...     comm.elapse(1.0)
+        ...     try:
+        ...         comm.barrier()
+        ...     except PeerLost:
+        ...         comm = comm.shrink()
+        ...     return comm.size
+        >>> SimulatedWorld(3, failures={2: ScheduledFailure(stops=0.5, noticed=2.0)}).run(count_survivors)
+        [2, 2, None]
     """
 
     def __init__(
@@ -57,33 +94,38 @@ class SimulatedWorld:
         size: int,
         costs: Costs | None = None,
         *,
-        fates: Mapping[int, Fate] = NO_FATES,
+        failures: Mapping[int, ScheduledFailure] = NO_FATES,
+        fates: Mapping[int, ScheduledFailure] = MappingProxyType({}),  # deprecated
         spans: int = 0,
         start: Sequence[Account] = (),
     ) -> None:
         if size < 1:
-            raise UsageError(f"a world of {size} ranks cannot run anything: give a size of 1 or more.")
+            raise UsageError(f"Cannot simulate {size} ranks. Pass a size of 1 or more.")
+        if failures and fates:  # deprecated
+            raise UsageError("`fates` is a deprecated alias of `failures`. Pass only `failures`.")
         self.size = size
         self.costs: Costs = costs or ZeroCosts()
-        self._fates, self._spans, self._start = fates, spans, start
+        self._failures = failures or fates  # deprecated
+        self._spans, self._start = spans, start
         self.ledger = Ledger(size, spans, start)
 
     def run(self, program: Callable[["SimulatedCommunicator"], T]) -> list[T]:
-        """Run `program` on every rank and return what they returned, in rank order; of a dead rank, None.
+        """Run `program` on every rank, and return the results in rank order, with None for each failed rank.
 
         Raises:
-            DeadlockError: every rank that has not finished waits for another one.
-            BaseException: what the first rank to fail raised. The others end there, with their `finally` blocks run.
+            DeadlockError: If all unfinished ranks are blocked.
+            BaseException: The first exception that a rank raises. The other ranks are terminated, and their `finally`
+                blocks run.
         """
         ledger = self.ledger = Ledger(self.size, self._spans, self._start)
-        scheduler = Scheduler(self.size, self._fates, [account.clock for account in self._start])
+        scheduler = Scheduler(self.size, self._failures, [account.clock for account in self._start])
 
-        def stop(strand: Strand) -> None:
-            withdraw(strand)
-            ledger.stop(strand.rank, strand.clock)
+        def stop(coroutine: Strand) -> None:
+            withdraw(coroutine)
+            ledger.stop(coroutine.rank, coroutine.clock)
 
         scheduler.on_stop = stop
-        scheduler.on_death = lambda dead: break_off(scheduler, dead)
+        scheduler.on_death = lambda failed: break_off(scheduler, failed)
         group = _Shared(scheduler, self.costs.links(), ledger, range(self.size))
         results: list[T | None] = [None] * self.size
 
@@ -98,40 +140,40 @@ class SimulatedWorld:
 
 
 class _Shared(Group):
-    """A group with its messages."""
+    """A group of simulated ranks together with its mailbox for point-to-point messages."""
 
     def __init__(self, scheduler: Scheduler, links: Links, ledger: Ledger, members: Sequence[int]) -> None:
         super().__init__(scheduler, links, ledger, members)
         self.mailbox = Mailbox()
 
     def part(self, ranks: Sequence[int]) -> "_Shared":
-        """A group of this group's `ranks`."""
+        """Return a new group that contains the given `ranks` of this group."""
         return _Shared(self.scheduler, self.links, self.ledger, [self.members[rank] for rank in ranks])
 
-    def parted(self, parts: Iterable[Sequence[int]]) -> dict[int, tuple["_Shared", int]]:
-        """Of every rank in one of `parts`: the group that this becomes, and its rank there."""
-        made = ((self.part(ranks), ranks) for ranks in parts)
-        return {rank: (part, new) for part, ranks in made for new, rank in enumerate(ranks)}
+    def parted(self, rank_lists: Iterable[Sequence[int]]) -> dict[int, tuple["_Shared", int]]:
+        """Create a subgroup for each list of ranks, and map each of those ranks to its subgroup and its new rank."""
+        subgroups = ((self.part(ranks), ranks) for ranks in rank_lists)
+        return {rank: (subgroup, new_rank) for subgroup, ranks in subgroups for new_rank, rank in enumerate(ranks)}
 
     @cached_property
-    def offstage(self) -> "_Shared":
-        """The same members, with links that cost nothing."""
-        return _Offstage(self.scheduler, ZeroCosts(), self.ledger, self.members)
+    def untimed(self) -> "_Shared":
+        """A group of the same ranks in which communication takes no virtual time."""
+        return _UntimedGroup(self.scheduler, ZeroCosts(), self.ledger, self.members)
 
 
-class _Offstage(_Shared):
-    """A group whose messages are not the algorithm's, and so are not counted."""
+class _UntimedGroup(_Shared):
+    """A group for traffic that is not part of the algorithm, and is therefore neither timed nor counted."""
 
-    def part(self, ranks: Sequence[int]) -> "_Offstage":
-        """A group of this group's `ranks`."""
-        return _Offstage(self.scheduler, self.links, self.ledger, [self.members[rank] for rank in ranks])
+    def part(self, ranks: Sequence[int]) -> "_UntimedGroup":
+        """Return a new untimed group that contains the given `ranks` of this group."""
+        return _UntimedGroup(self.scheduler, self.links, self.ledger, [self.members[rank] for rank in ranks])
 
     def sent(self, world_rank: int, size: float) -> None:
-        """Nothing goes on the books."""
+        """Do nothing, because untimed traffic is not recorded in the ledger."""
 
 
 class SimulatedCommunicator:
-    """A group of simulated ranks, as one of them sees it: see `anabranch.comm.base.Communicator`."""
+    """The `Communicator` of one simulated rank, which `SimulatedWorld.run` passes to the program."""
 
     provides = frozenset(Feature)
 
@@ -139,59 +181,73 @@ class SimulatedCommunicator:
         self.rank = rank
         self.size = group.size
         self._group = group
-        self._strand = group.strand(rank)
+        self._coroutine = group.strand(rank)
         self._calls = 0
         self._shrinks = 0
-        self._known: frozenset[int] = frozenset()
+        self._known_failures: frozenset[int] = frozenset()
 
     @property
     def world_rank(self) -> int:
-        """This rank among all of the world."""
-        return self._strand.rank
+        """The global index of this rank among all simulated ranks."""
+        return self._coroutine.rank
 
     @property
     def members(self) -> tuple[int, ...]:
-        """All ranks of this communicator, among all of the world."""
+        """The global indices of this communicator's ranks."""
         return self._group.members
 
     @cached_property
-    def offstage(self) -> "SimulatedCommunicator":
-        """The same ranks, for what does not belong to the algorithm, such as checkpoints: it takes no virtual time."""
-        return SimulatedCommunicator(self._group.offstage, self.rank)
+    def untimed(self) -> "SimulatedCommunicator":
+        """A communicator of the same ranks that takes no virtual time, for checkpoints and similar traffic."""
+        return SimulatedCommunicator(self._group.untimed, self.rank)
+
+    @property
+    def offstage(self) -> "SimulatedCommunicator":  # deprecated
+        """Deprecated alias of `untimed`."""
+        return self.untimed
 
     @property
     def virtual_time(self) -> "SimulatedCommunicator":
-        """Its members for that are its own: see `anabranch.comm.base`."""
+        """The communicator itself, which implements the `VirtualTime` protocol."""
         return self
 
     @property
     def free_messages(self) -> bool:
-        """Whether communication takes no time."""
+        """Whether communication takes no virtual time."""
         return isinstance(self._group.links, ZeroCosts)
 
     def elapse(self, seconds: float, name: str = "computing") -> None:
-        """Charge `seconds` of computing to this rank's clock; ranks whose clocks are behind it run first."""
+        """Advance this rank's clock by `seconds` of computation. Ranks with earlier clocks run first."""
         checks.check_seconds(seconds)
-        began = self._strand.clock
+        start = self._coroutine.clock
         try:
-            self._group.scheduler.elapse(self._strand, seconds)
+            self._group.scheduler.elapse(self._coroutine, seconds)
         finally:
-            self._group.ledger.span(self._strand.rank, "computing", name, began, self._strand.clock)
+            self._group.ledger.span(self._coroutine.rank, "computing", name, start, self._coroutine.clock)
 
     def accounts(self) -> list[Account]:
-        """Of all ranks of the world, in their order."""
+        """Return the time breakdown of every simulated rank, in rank order."""
         return self._group.ledger.accounts()
 
     def clock(self) -> float:
-        """Virtual seconds since the world began."""
-        return self._strand.clock
+        """Return this rank's virtual seconds since the simulation started."""
+        return self._coroutine.clock
 
-    def spent(self) -> Spent:
-        """Virtual seconds; or, where nothing costs any, the real ones of this rank's turns."""
+    def time_spent(self) -> Spent:
+        """Return this rank's working and waiting time in virtual seconds.
+
+        If communication takes no virtual time, return the real seconds that the rank has run, and no waiting time.
+        """
         if self.free_messages:
-            return Spent(self._group.scheduler.turn_seconds(self._strand), None)
-        account = self._group.ledger.account(self._strand.rank)
+            return Spent(self._group.scheduler.turn_seconds(self._coroutine), None)
+        account = self._group.ledger.account(self._coroutine.rank)
         return Spent(account.computing, account.waiting + account.communicating)
+
+    def spent(  # deprecated
+        self,
+    ) -> Spent:
+        """Call `time_spent`, of which this is a deprecated alias."""
+        return self.time_spent()
 
     def allreduce(self, x: Tensor, op: Op = "sum") -> None:
         """Reduce `x` over all ranks in rank order, in place."""
@@ -203,151 +259,158 @@ class SimulatedCommunicator:
                 reduce_in_order(rows, op, total)
             return total
 
-        _fill(x, self._meet(_call("allreduce", x, op), x, combine, x.nbytes))
+        _fill(x, self._run_collective(_make_call("allreduce", x, op), x, combine, x.nbytes))
 
     def allgather(self, x: Tensor, out: Tensor) -> None:
         """Concatenate every rank's `x` [n] in rank order into `out` [size * n]."""
         checks.check_allgather(x, out, self.size)
-        flat = self._meet(_call("allgather", x), x.view(-1), lambda rows: x if x.is_meta else torch.cat(rows), x.nbytes)
+        flat = self._run_collective(
+            _make_call("allgather", x), x.view(-1), lambda rows: x if x.is_meta else torch.cat(rows), x.nbytes
+        )
         _fill(out.view(-1), flat)
 
     def broadcast(self, x: Tensor, root: int) -> None:
-        """Overwrite `x` on every rank with `root`'s."""
+        """Overwrite `x` on every rank with the value on rank `root`."""
         checks.check_tensor(x, "broadcast")
         checks.check_rank(root, self.size, "broadcast's root")
-        call = _call("broadcast", x, f"root {root}")
-        _fill(x, self._meet(call, x, lambda rows: rows[root].clone(), x.nbytes))
+        call = _make_call("broadcast", x, f"root {root}")
+        _fill(x, self._run_collective(call, x, lambda rows: rows[root].clone(), x.nbytes))
 
     def barrier(self) -> None:
-        """Wait until all ranks have come here."""
-        self._meet(Call("barrier"), None, lambda _: None)
+        """Block until all ranks have called `barrier`."""
+        self._run_collective(Call("barrier"), None, lambda _: None)
 
     def gather(self, record: Json, root: int = 0) -> list[Json] | None:
-        """Every rank's `record`, in rank order, at `root`; None elsewhere."""
+        """Return every rank's `record` in rank order on `root`, and None on the other ranks."""
         checks.check_rank(root, self.size, "gather's root")
         data = records.encode(record)
-        everything = self._meet(Call("gather", f"root {root}"), data, list, len(data))
-        return [records.decode(one) for one in everything] if self.rank == root else None
+        gathered = self._run_collective(Call("gather", f"root {root}"), data, list, len(data))
+        return [records.decode(encoded) for encoded in gathered] if self.rank == root else None
 
     def send(self, x: Tensor, to: int, tag: int = 0) -> None:
-        """Send `x`, and return when the receiver has taken it."""
+        """Send `x` to rank `to`, and block until it is received."""
         checks.check_send(x, self.rank, self.size, to, tag)
         try:
             self._group.mailbox.send(Message(self._group, self.rank, to, tag, x))
         except PeerLost as lost:
-            self._known |= lost.ranks  # this rank has now heard of them
+            self._known_failures |= lost.ranks  # An any-source `recv` must not report these failures again.
             raise
 
     def recv(self, out: Tensor, source: int | None = None, tag: int = 0, timeout: float | None = None) -> int:
-        """Receive into `out` from `source` (None: whoever comes first) and return the source.
+        """Receive a message from `source` (None: any rank) into `out`, and return the sender's rank.
 
-        Without a source it raises `PeerLost` once for each death, when no message is there; call it again to go on.
+        Without a source, each new rank failure raises `PeerLost` once if no message is pending. Call `recv` again to
+        continue.
         """
         checks.check_recv(out, self.rank, self.size, source, tag, timeout)
         mailbox = self._group.mailbox
-        wanted = Expectation(mailbox, self._group, self.rank, source, tag)
+        receive = Expectation(mailbox, self._group, self.rank, source, tag)
         try:
-            message = mailbox.take(wanted, timeout, self._known)
+            message = mailbox.take(receive, timeout, self._known_failures)
         except PeerLost as lost:
-            self._known |= lost.ranks  # this rank has now heard of them
+            self._known_failures |= lost.ranks  # An any-source `recv` must not report these failures again.
             raise
-        _read(message, out)
+        _copy_message(message, out)
         return message.source
 
     def isend(self, x: Tensor, to: int, tag: int = 0) -> Request:
-        """As `send`, which goes on while this rank computes. It is done when `x` may be written again."""
+        """Start a non-blocking send of `x` to rank `to`. The request completes once `x` can be reused."""
         checks.check_send(x, self.rank, self.size, to, tag)
         message = Message(self._group, self.rank, to, tag, x)
         self._group.mailbox.post(message)
-        return Sending(self._group.mailbox, message, self._hear)
+        return Sending(self._group.mailbox, message, self._record_failures)
 
     def irecv(self, out: Tensor, source: int, tag: int = 0) -> Request:
-        """As `recv` from `source`, which goes on while this rank computes."""
+        """Start a non-blocking receive from `source` into `out`."""
         checks.check_recv(out, self.rank, self.size, source, tag, None)
         mailbox = self._group.mailbox
-        wanted = Expectation(mailbox, self._group, self.rank, source, tag)
-        return Receiving(mailbox, wanted, lambda message: _read(message, out), self._hear)
+        receive = Expectation(mailbox, self._group, self.rank, source, tag)
+        return Receiving(mailbox, receive, lambda message: _copy_message(message, out), self._record_failures)
 
     @contextmanager
     def shared(self, local: Tensor) -> Iterator[Tensor]:
-        """Memory [n] that all ranks read and write as their own. Collective to open and to close.
+        """Open a tensor [n] that all ranks share, initialized from rank 0's `local`. Collective to open and to close.
 
         Raises:
-            Unsupported: the ranks lie on several nodes.
+            Unsupported: If the ranks are on several nodes.
         """
         checks.check_shared(local)
-        near, members = self._group.links.same_node, self._group.members
-        if not all(near(members[0], member) for member in members):
+        same_node, members = self._group.links.same_node, self._group.members
+        if not all(same_node(members[0], member) for member in members):
             raise checks.not_on_one_node(self.size)
-        yield self._meet(_call("shared", local), local, lambda rows: rows[0].clone(), local.nbytes)
-        self._meet(Call("shared memory's close"), None, lambda _: None)
+        yield self._run_collective(_make_call("shared", local), local, lambda rows: rows[0].clone(), local.nbytes)
+        self._run_collective(Call("shared memory's close"), None, lambda _: None)
 
     @contextmanager
     def window(self, local: Tensor) -> Iterator[Window]:
-        """Open a window that starts with the contents of `local` [n] on each rank. Collective to open and to close."""
+        """Open a one-sided window, initialized from each rank's `local` [n]. Collective to open and to close."""
         checks.check_window(local)
-        call = Call("window", dtype=local.dtype)  # the sizes may differ between ranks
-        yield SimulatedWindow(self._group, self.rank, self._meet(call, local.clone(), Memories, local.nbytes))
-        self._meet(Call("window's close"), None, lambda _: None)
+        call = Call("window", dtype=local.dtype)  # The shape is omitted, because it may differ between ranks.
+        yield SimulatedWindow(self._group, self.rank, self._run_collective(call, local.clone(), Memories, local.nbytes))
+        self._run_collective(Call("window's close"), None, lambda _: None)
 
     def split(self, color: int | None, key: int = 0) -> "SimulatedCommunicator | None":
-        """Part the ranks by `color`, ordered by (`key`, rank). A rank that gives None gets None."""
+        """Return a communicator of the ranks with the same `color`, ordered by (`key`, rank), or None for no color."""
         checks.check_color(color)
 
         def combine(rows: list[tuple[int | None, int]]) -> dict[int, tuple[_Shared, int]]:
             return self._group.parted(by_color(rows))
 
-        place = self._meet(Call("split"), (color, key), combine).get(self.rank)
-        return None if place is None else SimulatedCommunicator(*place)
+        membership = self._run_collective(Call("split"), (color, key), combine).get(self.rank)
+        return None if membership is None else SimulatedCommunicator(*membership)
 
-    def of_node(self) -> "SimulatedCommunicator":
-        """The ranks of this node: see `anabranch.comm.base`."""
+    def split_by_node(self) -> "SimulatedCommunicator":
+        """Return a communicator of the ranks on this rank's simulated node. Collective."""
 
         def combine(_: list[None]) -> dict[int, tuple[_Shared, int]]:
             return self._group.parted(by_node(self._group.members, self._group.links.same_node))
 
-        return SimulatedCommunicator(*self._meet(Call("split", "by node"), None, combine)[self.rank])
+        return SimulatedCommunicator(*self._run_collective(Call("split", "by node"), None, combine)[self.rank])
+
+    def of_node(self) -> "SimulatedCommunicator":  # deprecated
+        """Call `split_by_node`, of which this is a deprecated alias."""
+        return self.split_by_node()
 
     def alone(self) -> "SimulatedCommunicator":
-        """A communicator of this rank only; it takes no virtual time."""
-        return SimulatedCommunicator(self._group.offstage.part([self.rank]), 0)
+        """Return a communicator that contains only this rank and takes no virtual time."""
+        return SimulatedCommunicator(self._group.untimed.part([self.rank]), 0)
 
     def failed(self) -> frozenset[int]:
-        """Ranks of this communicator that are dead."""
-        self._known = self._group.lost()
-        return self._known
+        """Return the ranks of this communicator whose failure has been detected."""
+        self._known_failures = self._group.lost()
+        return self._known_failures
 
     def shrink(self) -> "SimulatedCommunicator":
-        """A communicator of the survivors, in the old order.
+        """Return a communicator of the surviving ranks, in their previous order.
 
-        Where a rank is dead, this breaks off whatever else goes on in the old communicator.
+        If a rank has failed, this aborts all pending operations on the old communicator.
         """
         group = self._group
         if group.lost() and not group.revoked:
-            revoke(group, self._strand.clock)
+            revoke(group, self._coroutine.clock)
         self._shrinks += 1
-        alive, part = meet_survivors(
+        survivors, subgroup = meet_survivors(
             group, self.rank, Call("shrink"), self._shrinks, lambda ranks: (ranks, group.part(ranks))
         )
-        return SimulatedCommunicator(part, alive.index(self.rank))
+        return SimulatedCommunicator(subgroup, survivors.index(self.rank))
 
-    def _hear(self, lost: frozenset[int]) -> None:
-        self._known |= lost
+    def _record_failures(self, lost: frozenset[int]) -> None:
+        self._known_failures |= lost
 
-    def _meet(self, call: Call, payload: P, combine: Callable[[list[P]], R], size: int = 0) -> R:
+    def _run_collective(self, call: Call, payload: P, combine: Callable[[list[P]], R], size: int = 0) -> R:
         self._calls += 1
         try:
             return meet(self._group, self.rank, call, self._calls, payload, combine, size)
         except PeerLost as lost:
-            self._known |= lost.ranks  # this rank has now heard of them
+            self._known_failures |= lost.ranks  # An any-source `recv` must not report these failures again.
             raise
 
 
-def _call(name: str, x: Tensor, detail: str = "") -> Call:
+def _make_call(name: str, x: Tensor, detail: str = "") -> Call:
     return Call(name, detail, tuple(x.shape), x.dtype)
 
 
-def _read(message: Message, out: Tensor) -> None:
+def _copy_message(message: Message, out: Tensor) -> None:
     if message.x.dtype != out.dtype or message.x.numel() != out.numel():
         raise checks.misfit(message.source, checks.describe(message.x), out)
     _fill(out.view(-1), message.x.view(-1))
