@@ -1,4 +1,4 @@
-"""Backends, which run a function on every rank: in this process, or on processes of MPI or torch.distributed."""
+"""Backends that run a function on every rank, either in this process or on MPI or torch.distributed processes."""
 
 import os
 from collections.abc import Callable, Iterator
@@ -17,18 +17,18 @@ from anabranch.utils.status import logging_after
 
 R = TypeVar("R")
 
-_CONTENTION_SECONDS = 5.0  # of training, after which the load of other programs is checked
-_CONTENTION_SHARE = 0.25  # of the cores' time
+_CONTENTION_SECONDS = 5.0  # training time after which the CPU load of other programs is checked
+_CONTENTION_SHARE = 0.25  # warn if other programs use more than this fraction of the CPU time
 _SHORT_WAITS = {"GOMP_SPINCOUNT", "OMP_WAIT_POLICY"}
-"""Environment variables with which a user makes torch's threads yield their core while they wait."""
+"""Environment variables that a user can set to make torch's threads yield their core while they wait."""
 
 
 class Backend:
-    """The backend that runs all ranks in this process: a single worker, or simulated ones that take turns.
+    """The default backend, which runs all ranks in this process: one worker, or simulated workers that take turns.
 
     Attributes:
-        comm: The communicator of the processes, or None if this process holds all ranks.
-        virtual_time: Whether work and messages are charged to a virtual clock.
+        comm: Communicator of the processes, or None if this process runs all ranks.
+        virtual_time: Whether computation and communication are charged to a virtual clock.
     """
 
     comm: Communicator | None = None
@@ -36,11 +36,11 @@ class Backend:
 
     @property
     def leads(self) -> bool:
-        """Whether this process holds rank 0."""
+        """Whether this process runs rank 0."""
         return self.comm is None or self.comm.rank == 0
 
     def run(self, program: Callable[[Communicator], R], ranks: int, threads: int) -> list[R]:
-        """Run `program` on `ranks` ranks, and return the results of those in this process."""
+        """Run the per-rank function `program` on `ranks` ranks, and return the results of this process's ranks."""
         contention = nullcontext() if self.comm else warn_of_contention(threads)
         with using_threads(threads), _flush_denormals(), contention:
             return self._run(program, ranks)
@@ -49,21 +49,21 @@ class Backend:
         return SimulatedWorld(ranks).run(program)
 
     def wrap_objective(self, objective: Objective, name: str, comm: Communicator) -> Objective:
-        """Return the objective that the task `name` trains. A simulated cluster adds its compute cost here."""
+        """Return the objective to train in the task `name`. The simulated backend overrides this to add its cost."""
         return objective
 
     def wrap_rows(self, rows: Rows, comm: Communicator) -> Rows:
-        """Return the rows that this rank reads. A simulated cluster adds the cost of augmentation here."""
+        """Return the examples that this rank reads. The simulated backend overrides this to add augmentation cost."""
         return rows
 
 
 class ProcessBackend(Backend):
-    """The backend for processes of MPI or torch.distributed. With more ranks than processes, each runs several.
+    """The backend for MPI or torch.distributed processes. Ranks are multiplexed if they outnumber the processes.
 
     Args:
-        comm: The communicator of the processes.
-        always_multiplex: Whether to route even one rank per process through `comm` alone, so that the failure of any
-            process interrupts every operation.
+        comm: Communicator of the processes.
+        always_multiplex: Whether to multiplex even with one rank per process. All messages then go through `comm`, so
+            the failure of any process interrupts every operation.
     """
 
     comm: Communicator
@@ -72,19 +72,22 @@ class ProcessBackend(Backend):
         self.comm, self._always_multiplex = comm, always_multiplex
 
     def _run(self, program: Callable[[Communicator], R], ranks: int) -> list[R]:
-        self.comm.barrier()  # the clock of rank 0 must not run while the others load the data
+        self.comm.barrier()  # Rank 0 must not start its clock while other ranks are still loading data.
         if self._always_multiplex or self.comm.size < ranks:
             return CarriedWorld(self.comm, ranks).run(program)
         return [program(self.comm)]
 
 
 def make_backend(comm: Communicator | None) -> Backend:
-    """Return the backend for the processes of `comm`, or for this process alone."""
+    """Return the backend for the processes of `comm`, or the single-process backend if `comm` is None."""
     return Backend() if comm is None else ProcessBackend(comm)
 
 
 def warn_of_contention(threads: int) -> AbstractContextManager[None]:
-    """Log a hint if other programs use our cores: threads then wait for each other, and may be ten times slower."""
+    """Return a context that logs a warning if other programs compete for the CPU cores.
+
+    Under contention, torch's threads wait for each other, and training can be ten times slower.
+    """
     if threads == 1 or _SHORT_WAITS & set(os.environ):
         return nullcontext()
     load = LoadWatch()
@@ -93,8 +96,8 @@ def warn_of_contention(threads: int) -> AbstractContextManager[None]:
         if (share := load.share()) <= _CONTENTION_SHARE:
             return None
         return (
-            f"other programs have {100 * share:.0f} % of the cores: {threads} threads wait for each other;\n"
-            "  --threads 1 may be ten times as fast beside them"
+            f"Other programs use {share:.0%} of the CPU, so the {threads} threads wait for each other.\n"
+            "  Under this load, --threads 1 can be ten times faster."
         )
 
     return logging_after(_CONTENTION_SECONDS, describe_load)
@@ -102,7 +105,7 @@ def warn_of_contention(threads: int) -> AbstractContextManager[None]:
 
 @contextmanager
 def _flush_denormals() -> Iterator[None]:
-    """Treat denormal numbers as zero in this thread. They halve the speed when gradients vanish."""
+    """Flush denormal floats to zero in this thread. Vanishing gradients would otherwise halve the training speed."""
     was_flushing = not bool(torch.tensor(1e-38, dtype=torch.float32, device="cpu") * 0.1)
     torch.set_flush_denormal(True)
     try:

@@ -1,4 +1,4 @@
-"""From a model's description to the model: `dbn:784-500-500-2000`, `mlp:784-500-10`, or `module:function`."""
+"""Model construction from a description such as `dbn:784-500-500-2000`, `mlp:784-500-10` or `module:function`."""
 
 import math
 from collections.abc import Callable, Iterator
@@ -28,88 +28,93 @@ from anabranch.training.model_checks import as_taken, try_out
 from anabranch.utils.imports import Named, imported, raised
 from anabranch.utils.torch_modes import default_modes
 
-# Convolutional networks for the data at hand: the shape of their pictures, their outputs, and named ones' layers.
-
 
 def fitting_network(model: ModelDescription, dataset: Dataset) -> ModelDescription:
-    """`model` with nothing left open, for the pictures and classes of `dataset`."""
+    """Return the CNN description `model` with its input shape and outputs filled in and checked against `dataset`."""
     if not dataset.outputs:
-        raise UsageError(f"a {model.kind} learns from labels, but {dataset.name} has none: give labels.")
-    described = model.network
-    if described.shape is None:
-        described = replace(described, shape=_shape(model, dataset))
-    described = (
-        described.fitting(dataset.outputs) if model.kind == "cnn" else _named(model.kind, described, dataset.outputs)
+        raise UsageError(f"The model {model.kind} needs labels, but {dataset.name} has none. Provide labeled data.")
+    architecture = model.network
+    if architecture.shape is None:
+        architecture = replace(architecture, shape=_get_image_shape(model, dataset))
+    architecture = (
+        architecture.fitting(dataset.outputs)
+        if model.kind == "cnn"
+        else _add_output_layer(model.kind, architecture, dataset.outputs)
     )
-    fitted = replace(model, network=described)
-    _check(fitted, dataset)
-    convolutional(fitted, "relu", torch.Generator(), torch.float32)
-    return fitted
+    resolved = replace(model, network=architecture)
+    _check_cnn(resolved, dataset)
+    convolutional(resolved, "relu", torch.Generator(), torch.float32)
+    return resolved
 
 
 def convolutional(
-    model: ModelDescription, activation: Activation, chance: torch.Generator | None, dtype: torch.dtype
+    model: ModelDescription, activation: Activation, rng: torch.Generator | None, dtype: torch.dtype
 ) -> nn.Sequential:
-    """The network that `model`, with nothing left open, describes."""
-    described, shape, outputs = model.network, model.network.shape, model.network.outputs
+    """Build a convolutional network from a description that includes its input shape and number of outputs."""
+    architecture, shape, outputs = model.network, model.network.shape, model.network.outputs
     if shape is None or outputs is None:
-        raise ValueError(f"{model} is still open: decide it first (fitting_network).")
+        raise ValueError(f"The model {model} has no input shape or no output size. Call `resolve_cnn` on it first.")
     layers = ARCHITECTURES[model.kind].layers
     if not isinstance(layers, str):
-        return layers(shape, outputs, generator=chance, dtype=dtype)
-    described = replace(described, layers=(*Convolutional.parse(layers).layers, *described.layers))
-    return network(described, activation=activation, generator=chance, dtype=dtype)
+        return layers(shape, outputs, generator=rng, dtype=dtype)
+    architecture = replace(architecture, layers=(*Convolutional.parse(layers).layers, *architecture.layers))
+    return network(architecture, activation=activation, generator=rng, dtype=dtype)
 
 
-def _named(kind: str, described: Convolutional, classes: int) -> Convolutional:
-    """Of a network that has layers of its own."""
-    if len(described.layers) > 1:
-        raise UsageError(f"the layers of {kind} are known: say its pictures and outputs alone, as in {kind}:28x28-10.")
-    return replace(described, layers=described.layers or (FullyConnected(classes),))
+def _add_output_layer(kind: str, architecture: Convolutional, classes: int) -> Convolutional:
+    """Add the output layer to the description of a predefined architecture, and reject custom hidden layers."""
+    if len(architecture.layers) > 1:
+        raise UsageError(
+            f"The layers of {kind} are predefined. Specify only the image shape and the number of outputs, as in "
+            f"{kind}:28x28-10."
+        )
+    return replace(architecture, layers=architecture.layers or (FullyConnected(classes),))
 
 
-def _shape(model: ModelDescription, dataset: Dataset) -> Shape:
-    """(channels, height, width) of the pictures."""
-    width, found = dataset.train.width, shape_of_pictures(dataset)
-    if found is not None and len(found) == 3:
-        check_channels_first(found, dataset.name)
-        return found[0], found[1], found[2]
+def _get_image_shape(model: ModelDescription, dataset: Dataset) -> Shape:
+    """Return the (channels, height, width) of the images in `dataset`, or raise if the shape is unknown."""
+    width, shape = dataset.train.width, shape_of_pictures(dataset)
+    if shape is not None and len(shape) == 3:
+        check_channels_first(shape, dataset.name)
+        return shape[0], shape[1], shape[2]
     raise UsageError(
-        f"a {model.kind} takes pictures, but {dataset.name} has rows of {width:,} features, whose shape is not known: "
-        f"say it as channels x height x width, as in {flag('model')} cnn:1x28x28, or use {flag('model')} mlp."
+        f"The model {model.kind} needs images, but {dataset.name} has rows of {width:,} features with no known shape. "
+        f"Specify channels x height x width, as in {flag('model')} cnn:1x28x28, or use {flag('model')} mlp."
     )
 
 
-def _check(model: ModelDescription, dataset: Dataset) -> None:
+def _check_cnn(model: ModelDescription, dataset: Dataset) -> None:
     shape, outputs, width = model.network.shape or (), model.network.outputs, dataset.train.width
     if math.prod(shape) != width:
         size = " x ".join(map(str, shape))
         raise UsageError(
-            f"the model takes pictures of {size}, which are {math.prod(shape):,} numbers, but {dataset.name} has "
-            f"{width:,} features: leave the shape out, or say that of the data."
+            f"The model expects images of shape {size} ({math.prod(shape):,} values), but {dataset.name} has "
+            f"{width:,} features. Remove the shape from the model, or change it to match the data."
         )
     check_taken(dataset.shape, shape, dataset.name)
     if outputs != dataset.outputs:
-        *below, top = model.network.layers
-        right = replace(model.network, layers=(*below, *[top] * (outputs is None), FullyConnected(dataset.outputs)))
-        found = f"{outputs} outputs" if outputs else f"{top} at its end"
+        *lower_layers, last_layer = model.network.layers
+        corrected = replace(
+            model.network, layers=(*lower_layers, *[last_layer] * (outputs is None), FullyConnected(dataset.outputs))
+        )
+        mismatch = f"has {outputs} outputs" if outputs else f"ends with the layer {last_layer}"
         raise UsageError(
-            f"the model has {found}, but {dataset.name} has {dataset.predicted}: "
-            f"use {flag('model')} {replace(model, network=right)}."
+            f"The model {mismatch}, but {dataset.name} has {dataset.predicted}. "
+            f"Use {flag('model')} {replace(model, network=corrected)}."
         )
 
 
 TABLE_LAYERS = (100,)
-"""Of a DBN: columns of a table hardly excite a second layer, which then tells all examples alike."""
+"""Default hidden sizes of a DBN on tabular data. A second layer would get almost the same input for every example."""
 
-_STREAM, _HEAD = int.from_bytes(b"model"), int.from_bytes(b"head")
+_MODEL_SEED, _HEAD_SEED = int.from_bytes(b"model"), int.from_bytes(b"head")
 Build = Callable[[ModelOptions, Dataset, int, Numerics], nn.Module]
-"""What makes each rank's model, as `build_model` does."""
-_NAMED = Named("model", "function", "use dbn:…, mlp:…, or a module in this folder.")
+"""A function that builds a rank's model, with the signature of `build_model`."""
+_MODEL_OPTION = Named("model", "function", "Use dbn:…, mlp:…, or a module in the working directory.")
 
 
 def fitting_model(model: ModelDescription, dataset: Dataset, behavior: Behavior = CURRENT) -> ModelDescription:
-    """Return `model` with its sizes. A plain 'dbn' or 'mlp' gets default sizes that fit the data."""
+    """Return the description `model` with layer sizes that match `dataset`. A bare 'dbn' or 'mlp' gets defaults."""
     if model.of_pictures:
         return fitting_network(model, dataset)
     if not model.layered:
@@ -120,33 +125,31 @@ def fitting_model(model: ModelDescription, dataset: Dataset, behavior: Behavior 
 
 
 def build_model(options: ModelOptions, dataset: Dataset, seed: int, numerics: Numerics) -> nn.Module:
-    """The model that `options.model` (as `fitting_model` left it) describes, with weights from `seed`.
+    """Build the model that `options` describes, with initial weights drawn from `seed`.
 
-    Raises:
-        UsageError: the initial standard deviation is none, or a Python path leads to no function or no module, or to
-            a module that does not fit the data.
+    The description must have been completed by `resolve_model`. A user-defined module is moved to the training device
+    and checked with a trial forward pass on `dataset`.
     """
     model = untried_model(options, seed, numerics, dataset.preparation.encoding if dataset.preparation else ())
     if not options.description.layered:
-        model = _brought(model, numerics.device)
+        model = _move_to_device(model, numerics.device)
         dataset = as_taken(model, dataset, numerics)
         try_out(options.model, model, dataset, numerics)
     return model
 
 
-def _brought(model: nn.Module, device: torch.device) -> nn.Module:
-    """`model` on `device`, wherever a function has made it; one without values stays, to be refused."""
-    places = {tensor.device.type for tensor in (*model.parameters(), *model.buffers())}
-    return model if places <= {device.type} or "meta" in places else model.to(device)
+def _move_to_device(model: nn.Module, device: torch.device) -> nn.Module:
+    """Move a user-defined model to `device`. A model on the meta device is left there, and rejected later."""
+    device_types = {tensor.device.type for tensor in (*model.parameters(), *model.buffers())}
+    return model if device_types <= {device.type} or "meta" in device_types else model.to(device)
 
 
 def outlined(
     build: Build, options: ModelOptions, dataset: Dataset, seed: int = 0, numerics: Numerics = FLOAT32
 ) -> nn.Module:
-    """As `build` makes it, on the CPU, where only its shapes are asked for: a DBN or MLP of ours then takes no memory.
+    """Build a model only to inspect its shapes.
 
-    Raises:
-        UsageError: as `build`.
+    Built-in models are created on the meta device and use no memory. User-defined modules are created on the CPU.
     """
     if not options.description.layered:
         return build(options, dataset, seed, replace(numerics, device=FLOAT32.device))
@@ -155,67 +158,78 @@ def outlined(
 
 
 def untried_model(options: ModelOptions, seed: int, numerics: Numerics, encoding: Encoding = ()) -> nn.Module:
-    """As `build_model`, where there are no data that a module of the user's own could be tried out on."""
+    """Build the model that `options` describes, without checking a user-defined module against any data."""
     if not (math.isfinite(options.initial_std) and options.initial_std >= 0):
-        raise UsageError(f"the weights' standard deviation must be 0 or more, not {options.initial_std}: try 0.01.")
+        raise UsageError(
+            f"The standard deviation of the initial weights must be finite and at least 0, got {options.initial_std}. "
+            "Try 0.01."
+        )
     if options.description.layered:
         return build_network(options, seed, numerics, encoding)
-    with private_generators(derive_seed(_STREAM, seed)), default_modes():
-        return _call(options.model).to(numerics.weights)
+    with private_generators(derive_seed(_MODEL_SEED, seed)), default_modes():
+        return _call_model_factory(options.model).to(numerics.weights)
 
 
 def build_network(options: ModelOptions, seed: int, numerics: Numerics, encoding: Encoding = ()) -> nn.Module:
-    """The network of ours that `options.model` describes, sizes and all, with weights from `seed`."""
-    sizes, chance, dtype = options.description.sizes, generator(_STREAM, seed), numerics.weights
+    """Build the built-in DBN, MLP or CNN that `options` fully describes, with initial weights drawn from `seed`."""
+    sizes, rng, dtype = options.description.sizes, generator(_MODEL_SEED, seed), numerics.weights
     if options.description.of_pictures:
-        return convolutional(options.description, options.activation, chance, dtype)
+        return convolutional(options.description, options.activation, rng, dtype)
     if options.description.kind == "dbn":
         return DBN(
             sizes,
             units=options.units,
-            groups=_groups(options, encoding),
+            groups=_get_potts_groups(options, encoding),
             std=options.initial_std,
-            generator=chance,
+            generator=rng,
             dtype=dtype,
         )
-    return mlp(sizes, activation=options.activation, start=options.mlp_start, generator=chance, dtype=dtype)
+    return mlp(sizes, activation=options.activation, start=options.mlp_start, generator=rng, dtype=dtype)
 
 
-def _groups(options: ModelOptions, encoding: Encoding) -> list[int]:
-    """Of Potts units: as they are given, or as the data's columns were encoded."""
+def _get_potts_groups(options: ModelOptions, encoding: Encoding) -> list[int]:
+    """Return the group sizes of Potts (categorical) units, from `options.groups` or else from the column encoding."""
     if options.groups is None:
         return [size for column in encoding for size in column.groups] if options.units == "potts" else []
-    sizes = [int(word) if word.isdecimal() else 0 for word in options.groups.split(",")]
+    sizes = [int(text) if text.isdecimal() else 0 for text in options.groups.split(",")]
     if options.units != "potts" or not all(sizes):
-        raise UsageError(f"{flag('groups')} goes with {flag('units', 'potts')}, and has sizes: such as 21, or 3,2,5.")
+        raise UsageError(
+            f"{flag('groups')} requires {flag('units', 'potts')} and positive group sizes, such as 21 or 3,2,5."
+        )
     return sizes if sizes[1:] else sizes * (options.description.sizes[0] // sizes[0])
 
 
 def layers(options: ModelOptions, seed: int, numerics: Numerics) -> Iterator[nn.Module]:
-    """Those of `build_network`, with the same weights, one after another, for whoever has no room for all."""
-    description, chance, dtype = options.description, generator(_STREAM, seed), numerics.weights
+    """Yield the layers of a built-in model one at a time, for ranks that cannot hold the full model in memory.
+
+    The weights are identical to those from `build_network`.
+    """
+    description, rng, dtype = options.description, generator(_MODEL_SEED, seed), numerics.weights
     if description.kind == "dbn":
         return rbms(
-            description.sizes, units=options.units, std=options.initial_std, generator=chance, dtype=numerics.weights
+            description.sizes, units=options.units, std=options.initial_std, generator=rng, dtype=numerics.weights
         )
     if description.kind == "mlp":
         return mlp_layers(
-            description.sizes, activation=options.activation, start=options.mlp_start, generator=chance, dtype=dtype
+            description.sizes, activation=options.activation, start=options.mlp_start, generator=rng, dtype=dtype
         )
     if description.kind == "cnn":
-        return cnn_layers(description.network, activation=options.activation, generator=chance, dtype=dtype)
+        return cnn_layers(description.network, activation=options.activation, generator=rng, dtype=dtype)
     return iter(cast(nn.Sequential, build_network(options, seed, numerics)))
 
 
 def classifier_layers(dbn: DBN, classes: int, dropout: float, seed: int) -> Iterator[nn.Module]:
-    """Those of `with_classes`, likewise; the lower ones have weights of their own, not those of `dbn`."""
+    """Yield the layers of the classifier that fine-tunes `dbn`, one at a time.
+
+    The hidden layers are newly initialized: they do not have the weights of `dbn`.
+    """
     sizes, dtype = [*dbn.sizes, classes], dbn.layers[0].weight.dtype
-    return mlp_layers(sizes, activation="sigmoid", dropout=dropout, generator=generator(_HEAD, seed), dtype=dtype)
+    return mlp_layers(sizes, activation="sigmoid", dropout=dropout, generator=generator(_HEAD_SEED, seed), dtype=dtype)
 
 
 def with_classes(dbn: DBN, classes: int, dropout: float, seed: int) -> nn.Sequential:
-    """The classifier with the weights of `dbn`, and those of its top layer from `seed`."""
-    return dbn.classifier(classes, dropout=dropout, generator=generator(_HEAD, seed))
+    """Return a classifier with the weights of `dbn` and an output layer initialized from `seed`."""
+    return dbn.classifier(classes, dropout=dropout, generator=generator(_HEAD_SEED, seed))
 
 
 def _default_sizes(model: ModelDescription, dataset: Dataset, behavior: Behavior) -> tuple[int, ...]:
@@ -223,13 +237,13 @@ def _default_sizes(model: ModelDescription, dataset: Dataset, behavior: Behavior
     small = width < 256
     if model.kind == "mlp":
         return width, 200 if small else 500, max(dataset.outputs, 1)
-    if behavior.table_layers and not _shows_pictures(dataset):
+    if behavior.table_layers and not _has_images(dataset):
         return width, *TABLE_LAYERS
     return (width, 200, 200, 500) if small else (width, 500, 500, 2000)
 
 
-def _shows_pictures(dataset: Dataset) -> bool:
-    """Whether rows are pictures: as their reader found, or else by their width."""
+def _has_images(dataset: Dataset) -> bool:
+    """Return whether the examples are images, according to the data reader or else to a square feature count."""
     kind = dataset.preparation.kind if dataset.preparation else "given"
     known = dataset.shape is not None or dataset.image_shape is not None or kind == "pictures"
     return known or (kind == "given" and is_square(dataset.train.width))
@@ -239,26 +253,26 @@ def _check_sizes(model: ModelDescription, dataset: Dataset) -> None:
     width, sizes = dataset.train.width, model.sizes
     if sizes[0] != width:
         raise UsageError(
-            f"the model has {sizes[0]} input units, but {dataset.name} has {width} features: "
-            f"use {flag('model')} {replace(model, sizes=(width, *sizes[1:]))}."
+            f"The model has {sizes[0]} input units, but {dataset.name} has {width} features. "
+            f"Use {flag('model')} {replace(model, sizes=(width, *sizes[1:]))}."
         )
     if model.kind == "mlp" and dataset.outputs == 0:
         raise UsageError(
-            f"an mlp learns from labels, but {dataset.name} has none: use {flag('model')} dbn, or give labels."
+            f"An MLP needs labels, but {dataset.name} has none. Provide labeled data, or use {flag('model')} dbn."
         )
     if model.kind == "mlp" and sizes[-1] != dataset.outputs:
         raise UsageError(
-            f"the model has {sizes[-1]} output units, but {dataset.name} has {dataset.predicted}: "
-            f"use {flag('model')} {replace(model, sizes=(*sizes[:-1], dataset.outputs))}."
+            f"The model has {sizes[-1]} output units, but {dataset.name} has {dataset.predicted}. "
+            f"Use {flag('model')} {replace(model, sizes=(*sizes[:-1], dataset.outputs))}."
         )
 
 
-def _call(path: str) -> nn.Module:
-    function = imported(path, _NAMED)
+def _call_model_factory(path: str) -> nn.Module:
+    function = imported(path, _MODEL_OPTION)
     try:
         network = function()
-    except (Exception, SystemExit) as error:  # a user's code may raise anything
+    except (Exception, SystemExit) as error:  # User code may raise anything.
         raise raised(f"{path}()", error) from error
     if not isinstance(network, nn.Module):
-        raise UsageError(f"{path} returned {type(network).__name__}: it must return a torch.nn.Module.")
+        raise UsageError(f"{path} returned {type(network).__name__}. It must return a torch.nn.Module.")
     return network

@@ -1,8 +1,8 @@
-"""Checkpoints: folders that appear whole, by a rename, and are checked by their sums when they are read.
+"""Checkpoint directories, which are published atomically by a rename and verified by checksums when they are read.
 
-checkpoints/000007/state.json            which task, its errors, what else rank 0 must know; sums of the files
-                   model.safetensors     the whole model, as rank 0 has it
-                   rank-0.safetensors    what each rank's task keeps: weights, momentum, chains, …
+checkpoints/000007/state.json            current task, its error history, other progress, and file checksums
+                   model.safetensors     the full model on rank 0
+                   rank-0.safetensors    each rank's task state: weights, momentum, Markov chains, …
                    rank-1.safetensors
 """
 
@@ -27,27 +27,27 @@ from anabranch.utils.files import make_folder, storage_error, sync_folder, write
 from anabranch.utils.notices import notice
 from anabranch.utils.tensorfile import tensors_in, write_tensors
 
-KEPT = 2  # the newest, and the one before it in case the newest is damaged
+CHECKPOINTS_KEPT = 2  # Keep the newest checkpoint, and the previous one in case the newest is damaged.
 FORMAT = 1
-WITHIN_AN_EPOCH = 2  # the format with a position, which earlier versions must not take for the start of the epoch
-MODEL = "model.safetensors"
+MID_EPOCH_FORMAT = 2  # A separate format, so that older releases do not mistake it for the start of an epoch.
+MODEL_FILE = "model.safetensors"
 TIME_LIMIT = "ended_by_time_limit"
-"""Key in the summary of a task that was ended early: whether the time limit was the only cause."""
+"""Key in the summary of a task that ended early. Its value is whether the time limit was the only cause."""
 
 
 @dataclass(frozen=True)
 class Progress:
-    """Where a run stands, apart from tensors.
+    """The progress of a run, as stored in a checkpoint's `state.json`.
 
     Attributes:
-        running: the running task's summary so far: task (its name), epochs, error, examples, seconds; and "ended" where
-            a monitor has ended it, "position" within an epoch.
-        errors: of the running task's epochs.
-        steps: rank 0's updates in it.
-        finished: summaries of the tasks before it, in order.
-        recorded_bytes: length of `steps.jsonl`.
-        recorded_sha256: of these bytes.
-        world: of a simulated cluster: each rank's `Account`.
+        running: Summary of the current task: "task" (its name), "epochs", "error", "examples" and "seconds". It also
+            has "ended" if a monitor stopped the task, and "position" for a mid-epoch checkpoint.
+        errors: Monitored error after each epoch of the current task.
+        steps: Number of updates that rank 0 has made in the current task.
+        finished: Summaries of the finished tasks, in order.
+        recorded_bytes: Length of `steps.jsonl` in bytes.
+        recorded_sha256: SHA-256 of those bytes.
+        world: Each rank's virtual time breakdown (`Account`) on a simulated cluster, otherwise None.
     """
 
     running: dict[str, Any]
@@ -61,7 +61,7 @@ class Progress:
 
 @dataclass(frozen=True)
 class Checkpoint:
-    """A checkpoint as it was read: progress, the model's tensors, and this rank's part of the task."""
+    """A loaded checkpoint: the run's progress, the model's tensors, and this rank's task state."""
 
     number: int
     progress: Progress
@@ -70,20 +70,17 @@ class Checkpoint:
 
 
 class CheckpointManager:
-    """One rank's access to the checkpoints of a run: it loads the newest, decides when one is due, and writes it.
+    """A rank's checkpoint manager, which loads the newest checkpoint, decides when the next is due, and writes it.
 
     Args:
-        folder: The run's folder. With None, nothing is loaded or due.
-        rank: The rank whose part of the task state is loaded.
-        get_model: Returns the tensors of the full model.
-        interval: Minimum seconds between two checkpoints.
-        may_change: Whether training may create or resize the model's tensor of a given name.
+        folder: Run directory. If None, nothing is loaded and no checkpoint is ever due.
+        rank: Rank whose task state is loaded.
+        get_model: Function that returns the tensors of the full model.
+        interval: Minimum number of seconds between two checkpoints.
+        may_change: Function that returns whether training may create or resize the model tensor with a given name.
 
     Attributes:
-        restored: The checkpoint from which the run resumes, if there is one.
-
-    Raises:
-        CheckpointError: The newest checkpoint is damaged, or belongs to another model.
+        restored: Checkpoint from which the run resumes, or None for a new run.
     """
 
     def __init__(
@@ -102,38 +99,43 @@ class CheckpointManager:
         self._saved_at = time.monotonic()
 
     def is_due(self) -> bool:
-        """Return whether the interval has passed since the last checkpoint."""
+        """Return whether the checkpoint interval has passed since the last checkpoint."""
         return self.folder is not None and time.monotonic() - self._saved_at >= self._interval
 
     def continue_after_newest(self) -> None:
-        """Number the next checkpoint after the newest on disk, which a failed rank may have written alone."""
+        """Continue numbering after the newest checkpoint on disk, which a failed leader may have written alone."""
         if self.folder:
             self._number = newest(self.folder.checkpoints)
 
     def save(self, progress: Progress, state: TaskState, comm: Communicator, *, warn_if_slow: bool = False) -> None:
-        """Write a checkpoint and delete outdated ones. If writing fails, the earlier ones are untouched. Collective."""
+        """Write a checkpoint and delete outdated ones. Collective. A failed write leaves earlier checkpoints intact."""
         assert self.folder is not None
-        began, model = time.monotonic(), self._get_model()
+        start, model = time.monotonic(), self._get_model()
         self._number += 1
         final = self.folder.checkpoints / f"{self._number:06d}"
         partial = final.with_name(f".{final.name}.partial")
         make_folder(partial)
-        sums: dict[str, Json] = {}
+        checksums: dict[str, Json] = {}
         name = f"rank-{comm.rank}.safetensors"
-        sums[name] = _write(partial / name, state.tensors)
+        checksums[name] = _write_with_checksum(partial / name, state.tensors)
         if comm.rank == 0:
-            sums[MODEL] = _write(partial / MODEL, model)
-        gathered = comm.gather(sums)
+            checksums[MODEL_FILE] = _write_with_checksum(partial / MODEL_FILE, model)
+        gathered = comm.gather(checksums)
         if gathered is not None:
-            files = {key: value for part in gathered if isinstance(part, dict) for key, value in part.items()}
-            number = WITHIN_AN_EPOCH if state.position else FORMAT
-            content = {"format": number, "ranks": comm.size, "files": files, "progress": asdict(progress)}
+            files = {
+                key: value
+                for rank_checksums in gathered
+                if isinstance(rank_checksums, dict)
+                for key, value in rank_checksums.items()
+            }
+            format_version = MID_EPOCH_FORMAT if state.position else FORMAT
+            content = {"format": format_version, "ranks": comm.size, "files": files, "progress": asdict(progress)}
             write_json(partial / "state.json", content)
             _publish(partial, final)
         comm.barrier()
         self._saved_at = time.monotonic()
-        if warn_if_slow and state.position and self._saved_at - began > max(1.0, self._interval / 4):
-            notice("checkpoints take more than a fifth of the time: raise the option checkpoint-seconds.")
+        if warn_if_slow and state.position and self._saved_at - start > max(1.0, self._interval / 4):
+            notice("Checkpoints take more than 20% of the training time. Increase the option checkpoint-seconds.")
 
 
 @dataclass(frozen=True)
@@ -141,15 +143,15 @@ class MemoryCheckpoints:
     """One rank's task states, kept in memory between two calls of an estimator's `partial_fit`.
 
     Attributes:
-        restored: The states from which tasks resume, by task name.
-        saved: The last state of each task that has saved one. Under an asynchronous strategy, only rank 0 does.
+        restored: States from which tasks resume, by task name.
+        saved: Last saved state of each task, by task name. With an asynchronous strategy, only rank 0 saves.
     """
 
     restored: dict[str, TaskState] = field(default_factory=dict)
     saved: dict[str, TaskState] = field(default_factory=dict)
 
     def save(self, task: str, state: TaskState) -> None:
-        """Keep a copy of `state`, because a strategy may still average its replicas after the last epoch."""
+        """Store a copy of `state`, because a strategy may still average its replicas after the last epoch."""
         tensors = {name: tensor.to("cpu", copy=True) for name, tensor in state.tensors.items()}
         self.saved[task] = replace(state, tensors=tensors)
 
@@ -159,12 +161,12 @@ def _publish(partial: Path, final: Path) -> None:
         shutil.rmtree(final, ignore_errors=True)
         partial.rename(final)
         sync_folder(final.parent)
-        outdated = list_checkpoints(final.parent)[:-KEPT]
-        # A run that gets more time continues from the first task that the time limit ended.
-        cut = next((path for path in outdated if _read_progress(path)["running"].get(TIME_LIMIT)), None)
+        outdated = list_checkpoints(final.parent)[:-CHECKPOINTS_KEPT]
+        # A run that is resumed with a higher time limit continues from the first task that the limit ended.
+        time_limited = next((path for path in outdated if _read_progress(path)["running"].get(TIME_LIMIT)), None)
         for old in outdated:
-            if old != cut:
-                shutil.rmtree(old, ignore_errors=True)  # NFS keeps open files: they go with the next one
+            if old != time_limited:
+                shutil.rmtree(old, ignore_errors=True)  # NFS keeps open files; the next save tries again.
     except OSError as error:
         raise storage_error(final, error) from error
 
@@ -172,30 +174,32 @@ def _publish(partial: Path, final: Path) -> None:
 def _check_same_model(
     saved: dict[str, Tensor], model: dict[str, Tensor], folder: Path, may_change: Callable[[str], bool]
 ) -> None:
-    then, now = ({name: (t.shape, t.dtype) for name, t in tensors.items()} for tensors in (saved, model))
+    saved_layout, current_layout = (
+        {name: (t.shape, t.dtype) for name, t in tensors.items()} for tensors in (saved, model)
+    )
     # An entry of extra state is stored under one of two names, depending on whether it is a tensor.
-    replaced = {name.removesuffix(ENCODED) for name in then if may_change(name)}
-    names = (name for name in then.keys() | now.keys() if name.removesuffix(ENCODED) not in replaced)
-    differing = sorted(name for name in names if then.get(name) != now.get(name))
+    replaced = {name.removesuffix(ENCODED) for name in saved_layout if may_change(name)}
+    names = (name for name in saved_layout.keys() | current_layout.keys() if name.removesuffix(ENCODED) not in replaced)
+    differing = sorted(name for name in names if saved_layout.get(name) != current_layout.get(name))
     if differing:
         raise CheckpointError(
-            f"the checkpoints in {folder} are of another model ({differing[0]} differs): "
-            "put the model's code back as it was, or start the run anew."
+            f"The checkpoints in {folder} belong to a different model (tensor {differing[0]} differs). "
+            "Restore the original model code, or start a new run."
         )
 
 
 def load_newest(folder: Path, rank: int) -> Checkpoint | None:
-    """The newest checkpoint in `folder` as `rank` needs it, or None where there is none yet."""
-    found = list_checkpoints(folder)
-    if not found:
+    """Load the newest checkpoint in `folder` with the task state of `rank`, or return None if there is none."""
+    checkpoints = list_checkpoints(folder)
+    if not checkpoints:
         return None
-    newest = found[-1]
-    content = _state(newest)
+    newest = checkpoints[-1]
+    content = _read_state(newest)
     progress = Progress(**content["progress"])
-    model = _read(newest, MODEL, content)
-    mine = f"rank-{rank}.safetensors"
-    # A task that runs on fewer ranks (fine-tuning on one) leaves nothing for the others.
-    tensors = _read(newest, mine, content) if rank < content["ranks"] else {}
+    model = _read_verified(newest, MODEL_FILE, content)
+    rank_file = f"rank-{rank}.safetensors"
+    # A task that runs on fewer ranks, such as fine-tuning on one, saves no state for the other ranks.
+    tensors = _read_verified(newest, rank_file, content) if rank < content["ranks"] else {}
     ended = progress.running.pop("ended", False)
     state = TaskState(tuple(progress.errors), progress.steps, tensors, ended, progress.running.pop("position", 0))
     return Checkpoint(int(newest.name), progress, model, state)
@@ -207,23 +211,23 @@ def find_time_limit_cut(folder: Path, limit: float) -> Path | None:
         progress = _read_progress(checkpoint)
         task = progress["running"]
         if task.get("ended"):
-            # Older checkpoints do not record the cause. Repeat the limit's test: the next epoch would not have fitted.
-            share = limit / (len(progress["finished"]) + 1)
-            over = task["seconds"] * (task["epochs"] + 1) > share * task["epochs"]
-            if task.get(TIME_LIMIT, over) and not _damage(checkpoint):
+            # Older checkpoints do not record the cause, so check again whether another epoch would exceed the limit.
+            task_limit = limit / (len(progress["finished"]) + 1)
+            exceeds_limit = task["seconds"] * (task["epochs"] + 1) > task_limit * task["epochs"]
+            if task.get(TIME_LIMIT, exceeds_limit) and not _find_damage(checkpoint):
                 return checkpoint
     return None
 
 
 def reopen_checkpoint(checkpoint: Path) -> None:
-    """Make `checkpoint` the newest one and let its ended task continue."""
+    """Delete all checkpoints after `checkpoint`, and clear its "ended" flag so that its task can be resumed."""
     for later in reversed(list_checkpoints(checkpoint.parent)):
         if int(later.name) > int(checkpoint.name):
             try:
                 shutil.rmtree(later)
             except OSError as error:
                 raise storage_error(later, error) from error
-    content = _state(checkpoint)
+    content = _read_state(checkpoint)
     task = content["progress"]["running"]
     del task["ended"]
     task.pop(TIME_LIMIT, None)
@@ -232,89 +236,96 @@ def reopen_checkpoint(checkpoint: Path) -> None:
 
 def _read_progress(checkpoint: Path) -> dict[str, Any]:
     try:
-        return dict(_state(checkpoint)["progress"])
+        return dict(_read_state(checkpoint)["progress"])
     except CheckpointError:
         return {"running": {}}
 
 
 def set_aside_damaged(folder: Path) -> None:
-    """Rename a damaged newest checkpoint if the one before it is sound, and say so. Before any rank reads one."""
-    found = list_checkpoints(folder)[-KEPT:]
-    if len(found) == KEPT and (damage := _damage(found[-1])) and not _damage(found[0]):
-        aside = found[-1].with_suffix(".damaged")
+    """Rename the newest checkpoint, with a warning, if it is damaged and the previous one is intact.
+
+    Call this before any rank loads a checkpoint.
+    """
+    checkpoints = list_checkpoints(folder)[-CHECKPOINTS_KEPT:]
+    if (
+        len(checkpoints) == CHECKPOINTS_KEPT
+        and (damage := _find_damage(checkpoints[-1]))
+        and not _find_damage(checkpoints[0])
+    ):
+        renamed = checkpoints[-1].with_suffix(".damaged")
         try:
-            shutil.rmtree(aside, ignore_errors=True)
-            found[-1].rename(aside)
+            shutil.rmtree(renamed, ignore_errors=True)
+            checkpoints[-1].rename(renamed)
         except OSError as error:
-            raise storage_error(aside, error) from error
-        notice(f"checkpoint {found[-1]} is damaged ({damage}): going on from {found[0].name}.")
+            raise storage_error(renamed, error) from error
+        notice(f"Checkpoint {checkpoints[-1]} is damaged ({damage}). Resuming from checkpoint {checkpoints[0].name}.")
 
 
-def _damage(checkpoint: Path) -> str:
+def _find_damage(checkpoint: Path) -> str:
     try:
-        content = _state(checkpoint)
+        content = _read_state(checkpoint)
         for name in content["files"]:
             _verify(checkpoint, name, content)
-    except _Damaged as error:
-        return error.what
+    except _DamagedCheckpointError as error:
+        return error.reason
     return ""
 
 
 def load_world(folder: Path) -> list[Account]:
-    """Where each rank of a simulated cluster stood at the newest checkpoint in `folder`; empty where there is none."""
-    found = list_checkpoints(folder)
-    world = _state(found[-1])["progress"].get("world") if found else None
-    return [Account(*account) for account in world or []]
+    """Return each simulated rank's virtual time breakdown from the newest checkpoint, or [] if there is none."""
+    checkpoints = list_checkpoints(folder)
+    accounts = _read_state(checkpoints[-1])["progress"].get("world") if checkpoints else None
+    return [Account(*account) for account in accounts or []]
 
 
 def newest(folder: Path) -> int:
-    """The number of the newest complete checkpoint in `folder`; 0 where there is none."""
+    """Return the number of the newest complete checkpoint in `folder`, or 0 if there is none."""
     return max((int(path.name) for path in list_checkpoints(folder)), default=0)
 
 
-def _write(path: Path, tensors: dict[str, Tensor]) -> str:
+def _write_with_checksum(path: Path, tensors: dict[str, Tensor]) -> str:
     write_tensors(path, tensors)
-    return _sum(path)
+    return _compute_checksum(path)
 
 
-def _sum(path: Path) -> str:
+def _compute_checksum(path: Path) -> str:
     with path.open("rb") as file:
         return hashlib.file_digest(file, "sha256").hexdigest()
 
 
-def _state(folder: Path) -> dict[str, Any]:
+def _read_state(folder: Path) -> dict[str, Any]:
     path = folder / "state.json"
     try:
         content: dict[str, Any] = json.loads(path.read_text(encoding="utf-8"))
-        if content["format"] not in (FORMAT, WITHIN_AN_EPOCH):
+        if content["format"] not in (FORMAT, MID_EPOCH_FORMAT):
             raise CheckpointError(
-                f"checkpoint {folder} has format {content['format']}, but this version reads formats 1 and 2: "
-                "go on with the version that wrote it."
+                f"Checkpoint {folder} has format {content['format']}, but this version reads only formats 1 and 2. "
+                "Resume with the version of Anabranch that wrote it."
             )
         Progress(**content["progress"])
         dict(content["files"]), int(content["ranks"])
     except (OSError, ValueError, KeyError, TypeError) as error:
-        raise _Damaged(folder, "state.json cannot be read") from error
+        raise _DamagedCheckpointError(folder, "state.json cannot be read") from error
     return content
 
 
-def _read(folder: Path, name: str, content: dict[str, Any]) -> dict[str, Tensor]:
+def _read_verified(folder: Path, name: str, content: dict[str, Any]) -> dict[str, Tensor]:
     _verify(folder, name, content)
     return tensors_in(folder / name)
 
 
 def _verify(folder: Path, name: str, content: dict[str, Any]) -> None:
     try:
-        found = _sum(folder / name)
+        checksum = _compute_checksum(folder / name)
     except OSError as error:
-        raise _Damaged(folder, f"{name} cannot be read") from error
-    if found != content["files"].get(name):
-        raise _Damaged(folder, f"{name} does not match its checksum")
+        raise _DamagedCheckpointError(folder, f"{name} cannot be read") from error
+    if checksum != content["files"].get(name):
+        raise _DamagedCheckpointError(folder, f"{name} does not match its checksum")
 
 
-class _Damaged(CheckpointError):
-    def __init__(self, folder: Path, what: str) -> None:
+class _DamagedCheckpointError(CheckpointError):
+    def __init__(self, folder: Path, reason: str) -> None:
         super().__init__(
-            f"checkpoint {folder} is damaged ({what}): delete that folder to go on from the checkpoint before it."
+            f"Checkpoint {folder} is damaged ({reason}). Delete that directory to resume from the previous checkpoint."
         )
-        self.what = what
+        self.reason = reason

@@ -1,4 +1,4 @@
-"""A run's data: loading, validation split, class and sample weights, and the check that all ranks have the same."""
+"""Data setup for a run: loading, the validation split, example weights, and consistency checks between ranks."""
 
 import math
 from collections.abc import Mapping
@@ -26,153 +26,166 @@ from anabranch.utils.formatting import COLUMNS, separated, wrapped
 from anabranch.utils.status import logger
 
 
-def load_data(config: Config, noted: Note | None = None) -> Dataset:
-    """Load the data and log what was read. `noted` is the data note of a run that is resumed."""
-    options, looked_at = config.data, config.watched_fraction
+def load_data(config: Config, data_note: Note | None = None) -> Dataset:
+    """Load the dataset of `config`, log a description of it, and split off a validation set if one is needed.
+
+    When a run is resumed, `data_note` is the record of the data that it started with.
+    """
+    options, held_out_fraction = config.data, config.watched_fraction
     dataset = load(
         options.data,
         **config.reading,
         scale=options.scale,
         classes=options.classes,
-        validation_fraction=0.0 if looked_at else options.validation_fraction,
+        validation_fraction=0.0 if held_out_fraction else options.validation_fraction,
         dtype=config.training.kept,
         binarise=options.binarise,
         narrow=True,
-        find_ids=named_id_finder(config, noted),
+        find_ids=named_id_finder(config, data_note),
     )
     tell_data(dataset)
     return with_validation(dataset, config)
 
 
-def named_id_finder(config: Config, noted: Note | None) -> FindIds | None:
-    """Return the `id_finder` of a model named as module:function, and None for a built-in model."""
+def named_id_finder(config: Config, data_note: Note | None) -> FindIds | None:
+    """Return the function that detects index inputs for a `module:function` model, or None for a built-in model."""
     if config.model.description.kind != "function":
         return None
     numerics = Numerics("float64" if config.training.dtype == "float64" else "float32")
     build = partial(untried_model, config.model, config.training.seed, numerics)
-    return id_finder(build, config.training.batch_size, noted, config.data.scale)
+    return id_finder(build, config.training.batch_size, data_note, config.data.scale)
 
 
 def with_validation(dataset: Dataset, config: Config) -> Dataset:
-    """`dataset` with the validation part that training is to look at, if it is."""
+    """Split a validation set off the training set if the run needs one to stop early or to select an epoch."""
     if not (fraction := config.watched_fraction):
         return dataset
-    found = watched(dataset, fraction, config.training.seed)
+    split_dataset = watched(dataset, fraction, config.training.seed)
     logger.info(
-        f"{len(found.validation or ()):,} of the training examples are held out to choose when to stop, or which epoch "
-        f"to keep; the result is measured on the {len(found.test):,} of the test part"
+        f"Holding out {len(split_dataset.validation or ()):,} training examples to choose when to stop or which epoch "
+        f"to keep. The result is measured on the {len(split_dataset.test):,} test examples."
     )
-    return found
+    return split_dataset
 
 
 def tell_data(dataset: Dataset) -> None:
-    """Say what was read: in a line, or in several of a terminal's width."""
+    """Log the description of the loaded dataset, wrapped to the width of a terminal."""
     if dataset.preparation:
         for line in wrapped(dataset.preparation.says, COLUMNS):
             logger.info(line)
 
 
 def same_data(dataset: Dataset, comm: Communicator, folder: RunDirectory | None) -> Dataset:
-    """`dataset`, compared with what is noted in `folder`, and with rank 0's. Collective.
+    """Check that this rank's dataset matches rank 0's and the fingerprint in the run directory, and return it.
 
-    A run that began under release 0.1.0 gets the data scaled as they were there.
+    Collective. A run that was started with release 0.1.0 gets the dataset with that release's scaling.
     """
-    began = _noted(dataset, folder) if comm.rank == 0 and folder else _sketch(dataset)
-    first = Sketch.from_json(share_text(offstage(comm), began.as_json()))
-    same, difference = _as_in(first, dataset)
+    local_fingerprint = (
+        _load_or_store_fingerprint(dataset, folder) if comm.rank == 0 and folder else _get_fingerprint(dataset)
+    )
+    expected = Sketch.from_json(share_text(offstage(comm), local_fingerprint.as_json()))
+    matched, difference = _match_fingerprint(expected, dataset)
     if difference:
         raise DataError(
-            f"{dataset.name} on rank {comm.rank} is not what rank 0 has ({difference}): give all ranks the same data. "
-            "(anabranch.fit takes a part from each with partitioned=True.)"
+            f"The dataset {dataset.name} on rank {comm.rank} differs from the one on rank 0 ({difference}). Give all "
+            "ranks the same data, or call anabranch.fit with partitioned=True to train on one partition per rank."
         )
-    return same
+    return matched
 
 
 def check_noted(dataset: Dataset, folder: RunDirectory) -> None:
-    """Refuse other data than those with which the run in `folder` began, if it did."""
-    noted = folder.read_data_note()
-    if noted is not None and (difference := _as_in(noted.sketch, dataset)[1]):
+    """Raise `DataError` if the run in `folder` was started with a different dataset."""
+    data_note = folder.read_data_note()
+    if data_note is not None and (difference := _match_fingerprint(data_note.sketch, dataset)[1]):
         raise DataError(
-            f"{dataset.name} is not what the run in {folder.path} began with ({difference}): "
-            f"put the data back as they were, say where they are now by {flag('data')}, or start a new run."
+            f"The dataset {dataset.name} has changed since the run in {folder.path} started ({difference}). "
+            f"Restore the original data, pass its new location with {flag('data')}, or start a new run."
         )
 
 
-def _noted(dataset: Dataset, folder: RunDirectory) -> Sketch:
-    """The sketch with which the run in `folder` began; noted now, where it begins."""
+def _load_or_store_fingerprint(dataset: Dataset, folder: RunDirectory) -> Sketch:
+    """Return the dataset fingerprint stored in the run directory. For a new run, store that of `dataset` first."""
     check_noted(dataset, folder)
-    noted = folder.read_data_note()
-    if noted is None:
-        folder.write_data_note(noted := Note(_sketch(dataset), dataset.preparation))
-    return noted.sketch
+    data_note = folder.read_data_note()
+    if data_note is None:
+        folder.write_data_note(data_note := Note(_get_fingerprint(dataset), dataset.preparation))
+    return data_note.sketch
 
 
-def _as_in(first: Sketch, dataset: Dataset) -> tuple[Dataset, str | None]:
-    """`dataset` in the scaling that `first` was made of, and in words what tells it from that all the same."""
-    difference = first.difference(_sketch(dataset))
-    if difference and not first.difference(_sketch(legacy := apply_legacy_scaling(dataset))):
+def _match_fingerprint(expected: Sketch, dataset: Dataset) -> tuple[Dataset, str | None]:
+    """Compare `dataset` with an expected fingerprint, and return it with a description of any difference.
+
+    If only the scaling of release 0.1.0 matches the fingerprint, the dataset is returned with that scaling.
+    """
+    difference = expected.difference(_get_fingerprint(dataset))
+    if difference and not expected.difference(_get_fingerprint(legacy := apply_legacy_scaling(dataset))):
         return legacy, None
     return dataset, difference
 
 
-def _sketch(dataset: Dataset) -> Sketch:
+def _get_fingerprint(dataset: Dataset) -> Sketch:
     return dataset.partitions.sketch if dataset.partitions else sketch(dataset.train, dataset.test, dataset.classes)
 
 
 def weighed(dataset: Dataset, class_weight: str | Mapping[Any, float] | None, *, usual_loss: bool) -> Dataset:
     """Multiply the weights of the training and validation examples by the weights of their classes.
 
-    `class_weight` is a mapping, or the text of `--class-weight`. Weights are rejected where the run would ignore them,
-    for example without a built-in loss (`usual_loss`).
+    `class_weight` is a mapping, or the value of `--class-weight`. Weights are rejected if the run would ignore them,
+    for example if it does not use a built-in loss (`builtin_loss`).
     """
     if class_weight is None and dataset.train.weights is None:
         return dataset
     if not usual_loss or isinstance(dataset.train, Asked) or dataset.partitions:
         raise UsageError(
-            f"{flag('class_weight')} and {flag('sample_weight')} are for training with labels, by Anabranch's own "
-            "loss, on arrays or files that every rank has: leave them out."
+            f"{flag('class_weight')} and {flag('sample_weight')} require supervised training with a built-in loss, on "
+            "arrays or files that every rank has in full. Remove these options."
         )
     if class_weight is None:
         return dataset
-    factors = _class_factors(dataset, class_weight)
+    factors = _parse_class_weights(dataset, class_weight)
 
-    def times(part: Examples) -> Examples:
-        weights = factors[part.labels] * (1 if part.weights is None else part.weights)
+    def apply_weights(examples: Examples) -> Examples:
+        weights = factors[examples.labels] * (1 if examples.weights is None else examples.weights)
         if not weights.any():
-            raise UsageError(f"{flag('class_weight')} leaves no example that counts: give a class a weight above 0.")
-        return replace(part, weights=weights)
+            raise UsageError(
+                f"{flag('class_weight')} gives every example a weight of 0. Give at least one class a positive weight."
+            )
+        return replace(examples, weights=weights)
 
-    return replace(dataset, train=times(dataset.train), validation=dataset.validation and times(dataset.validation))
+    return replace(
+        dataset, train=apply_weights(dataset.train), validation=dataset.validation and apply_weights(dataset.validation)
+    )
 
 
 def packed(examples: Examples) -> Examples:
-    """With their weights, if they have any, in their labels."""
+    """Return `examples` with their sample weights, if any, packed into the label tensor."""
     if examples.weights is None or examples.labels is None:
         return examples
     return replace(examples, labels=with_weights(examples.labels, examples.weights))
 
 
-def _class_factors(dataset: Dataset, class_weight: str | Mapping[Any, float]) -> Tensor:
+def _parse_class_weights(dataset: Dataset, class_weight: str | Mapping[Any, float]) -> Tensor:
     if not dataset.classes or dataset.train.labels is None:
-        raise UsageError(f"{flag('class_weight')} is for classes, and {dataset.name} has none: leave it out.")
+        raise UsageError(f"{flag('class_weight')} needs class labels, but {dataset.name} has none. Remove the option.")
     if class_weight == "balanced":
         totals = dataset.train.labels.bincount(dataset.train.weights, dataset.classes).double()
         return torch.where(totals > 0, 1 / totals, 0)
-    terms: list[tuple[str, str, Any]]  # name, "=" and weight
+    entries: list[tuple[str, str, Any]]  # name, "=" and weight
     if isinstance(class_weight, str):
-        terms = [term.rpartition("=") for term in separated(class_weight)]
+        entries = [entry.rpartition("=") for entry in separated(class_weight)]
     else:
-        terms = [(f"{name}", "=", weight) for name, weight in class_weight.items()]
+        entries = [(f"{name}", "=", weight) for name, weight in class_weight.items()]
     factors = torch.ones(dataset.classes, dtype=torch.float64)
-    for name, equals, number in terms:
+    for name, equals, number in entries:
         try:
             weight = float(number)
         except (TypeError, ValueError):
             weight = math.nan
         if not (name and 0 <= weight < math.inf):
-            term = f"{name}{equals}{number}"
+            entry = f"{name}{equals}{number}"
             raise UsageError(
-                f"{flag('class_weight')} has '{term}': give balanced, or such as {dataset.class_names[0]}=5."
+                f"Invalid {flag('class_weight')} entry '{entry}'. Use 'balanced', or non-negative weights such as "
+                f"{dataset.class_names[0]}=5."
             )
         if name not in dataset.class_names:
             raise unknown_name("class", name, dataset.class_names)

@@ -1,8 +1,15 @@
-"""Data servers: ranks that read, augment and send minibatches ahead, so that workers need not wait for their pictures.
+"""Data servers: ranks that read, augment and send minibatches in advance, so that workers do not wait for data.
 
-Chilimbi, Suzue, Apacible & Kalyanaraman 2014 ("Project Adam"). They are the last ranks, and know nothing of the
-training: each makes what it is asked for, by the function and the seeds by which workers make their
-own.
+The design follows Chilimbi, Suzue, Apacible & Kalyanaraman 2014 ("Project Adam"). Data servers are the last ranks and
+hold no training state. They build each batch on request, with the same function and seeds that a worker would use.
+
+The messages are:
+
+    request   [batch size, epoch], then the example indices; int64     to the data servers in round-robin order
+    reply     x, then y if there are labels                            in the order of the requests
+    shutdown  [0, number of the signal that stopped training, or 0]    to all data servers
+
+A batch is built only when it is requested, which bounds the number of batches in flight.
 """
 
 from collections import deque
@@ -23,25 +30,15 @@ from anabranch.training.data import packed
 from anabranch.training.run import ResolvedRun
 from anabranch.types import Batch
 
-# Minibatches from data servers, on the worker's side: rows like any others, of which the next are asked for ahead.
-#
-#     asked  [examples, epoch], then their numbers; int64        the data servers in turn
-#     given  x, then y where there are labels                    each in the order in which it was asked
-#     told   [0, signal]                                         all of them, at the end: what stopped the training, or
-# 0
-#
-# A batch is made when it is asked for, and not before. So no more are on the way than a worker has asked for.
-
-
 AHEAD = 2
-"""Batches that a worker has on the way from each data server."""
+"""Number of batches that a worker keeps in flight per data server."""
 
-ASKED, NUMBERS, X, Y = range(4)  # tags of the messages
+REQUEST_TAG, INDEX_TAG, X_TAG, Y_TAG = range(4)  # message tags
 
 
 @dataclass(frozen=True)
-class _Coming:
-    """A batch on the way: the numbers of its rows, which data server makes it, and the messages that are under way."""
+class _PendingBatch:
+    """A batch in flight: its example indices, its data server, the receive buffers, and the pending requests."""
 
     index: Tensor
     server: int
@@ -50,92 +47,92 @@ class _Coming:
 
 
 class Prefetcher:
-    """A worker's line to the data servers.
+    """A worker's client for the data servers, which requests minibatches before they are needed.
 
     Args:
-        comm: of all workers and, behind them, the data servers.
-        workers: how many.
+        comm: Communicator of all workers, followed by the data servers.
+        workers: Number of workers.
     """
 
     def __init__(self, comm: Communicator, workers: int) -> None:
         self._comm = comm
         self._servers = list(range(workers, comm.size))
-        self._turn = comm.rank  # neighbours begin with different ones
-        self._coming: deque[_Coming] = deque()
+        self._request_count = comm.rank  # Neighboring workers start with different servers.
+        self._pending: deque[_PendingBatch] = deque()
 
     def batches(self, rows: Rows, epoch: int, indices: Sequence[Tensor], dtype: torch.dtype) -> Iterator[Batch]:
-        """What `rows`, as they are in `epoch`, give for each of `indices`.
+        """Yield the minibatch of `rows` for each index tensor in `indices`, as augmented for `epoch`.
 
-        A batch of a data server that is lost is made here.
+        If a data server fails, its batches are built locally.
         """
-        self._let_come()  # what is left of an epoch that was not taken to its end
-        like, remaining = rows.take(indices[0][:1], dtype), deque(indices)
-        self._ask_ahead(epoch, remaining, like)
-        while remaining or self._coming:
-            if self._coming:
-                index, batch = self._take()
-            else:  # no data server is left
+        self._drain()  # An epoch that ended early may have left batches in flight.
+        template, remaining = rows.take(indices[0][:1], dtype), deque(indices)
+        self._request_ahead(epoch, remaining, template)
+        while remaining or self._pending:
+            if self._pending:
+                index, batch = self._receive_oldest()
+            else:  # All data servers have failed.
                 index, batch = remaining.popleft(), None
-            self._ask_ahead(epoch, remaining, like)
+            self._request_ahead(epoch, remaining, template)
             yield rows.take(index, dtype) if batch is None else batch
 
     def end(self, signal_number: int = 0) -> None:
-        """Tell the data servers that this worker needs no more, perhaps for a signal stopped the training."""
-        self._let_come()
+        """Notify the data servers that this worker is done, and pass on the signal that stopped training, if any."""
+        self._drain()
         for server in self._servers:
             with suppress(PeerLost):
-                self._comm.send(torch.tensor([0, signal_number]), server, ASKED)
+                self._comm.send(torch.tensor([0, signal_number]), server, REQUEST_TAG)
 
-    def _ask_ahead(self, epoch: int, remaining: deque[Tensor], like: Batch) -> None:
-        """Ask for as many of the `remaining` batches as may be on the way; each of their rows is `like` that one."""
-        while remaining and len(self._coming) < AHEAD * len(self._servers):
-            self._turn += 1
-            server = self._servers[self._turn % len(self._servers)]
+    def _request_ahead(self, epoch: int, remaining: deque[Tensor], template: Batch) -> None:
+        """Request batches from `remaining` up to the prefetch limit. `template` gives their shapes and dtypes."""
+        while remaining and len(self._pending) < AHEAD * len(self._servers):
+            self._request_count += 1
+            server = self._servers[self._request_count % len(self._servers)]
             try:
-                self._coming.append(self._ask(server, epoch, remaining[0], like))
+                self._pending.append(self._request(server, epoch, remaining[0], template))
             except PeerLost:
                 self._servers.remove(server)
             else:
                 remaining.popleft()
 
-    def _ask(self, server: int, epoch: int, index: Tensor, like: Batch) -> _Coming:
+    def _request(self, server: int, epoch: int, index: Tensor, template: Batch) -> _PendingBatch:
         comm, size = self._comm, len(index)
-        x, y = like.x.new_empty(size, *like.x.shape[1:]), None
+        x, y = template.x.new_empty(size, *template.x.shape[1:]), None
         messages = [
-            comm.isend(torch.tensor([size, epoch]), server, ASKED),
-            comm.isend(index, server, NUMBERS),
-            comm.irecv(x, server, X),
+            comm.isend(torch.tensor([size, epoch]), server, REQUEST_TAG),
+            comm.isend(index, server, INDEX_TAG),
+            comm.irecv(x, server, X_TAG),
         ]
-        if like.y is not None:
-            y = like.y.new_empty(size, *like.y.shape[1:])
-            messages.append(comm.irecv(y, server, Y))
-        return _Coming(index, server, Batch(x, y), tuple(messages))
+        if template.y is not None:
+            y = template.y.new_empty(size, *template.y.shape[1:])
+            messages.append(comm.irecv(y, server, Y_TAG))
+        return _PendingBatch(index, server, Batch(x, y), tuple(messages))
 
-    def _take(self) -> tuple[Tensor, Batch | None]:
-        """The batch that was asked for first, and its rows' numbers; None if its data server is lost."""
-        first = self._coming.popleft()
+    def _receive_oldest(self) -> tuple[Tensor, Batch | None]:
+        """Wait for the oldest requested batch, and return its indices and data. The data is None if its server died."""
+        oldest = self._pending.popleft()
         try:
-            for message in first.messages:
+            for message in oldest.messages:
                 message.wait()
         except PeerLost:
-            if first.server in self._servers:
-                self._servers.remove(first.server)
-            return first.index, None
-        return first.index, first.batch
+            if oldest.server in self._servers:
+                self._servers.remove(oldest.server)
+            return oldest.index, None
+        return oldest.index, oldest.batch
 
-    def _let_come(self) -> None:
-        while self._coming:
-            self._take()
+    def _drain(self) -> None:
+        while self._pending:
+            self._receive_oldest()
 
 
 @dataclass(frozen=True, eq=False)
 class Prefetched:
-    """`rows`, whose minibatches come from data servers where it is known which come next; all others are made here.
+    """A view of the training examples that fetches `take_each` batches from data servers and builds others locally.
 
     Attributes:
-        rows: as this worker has them.
-        prefetcher: its line to the data servers.
-        epoch: in which they are read.
+        rows: This worker's local examples.
+        prefetcher: This worker's client for the data servers.
+        epoch: Epoch whose augmentation is applied.
     """
 
     rows: Rows
@@ -147,23 +144,23 @@ class Prefetched:
 
     @property
     def in_turn(self) -> bool:
-        """Whether they come one after another, as of a stream."""
+        """Whether the examples can only be read sequentially, as from a stream."""
         return isinstance(self.rows, Renewed) and self.rows.in_turn
 
     def in_epoch(self, epoch: int) -> "Prefetched":
-        """The same rows as they are in `epoch`."""
+        """Return a view of the same examples with the augmentation of `epoch`."""
         return replace(self, rows=rows_in(epoch, self.rows), epoch=epoch)
 
     def take(self, index: Tensor, dtype: torch.dtype) -> Batch:
-        """The examples at `index` [batch]."""
+        """Build the batch of the examples at `index` [batch] locally."""
         return self.rows.take(index, dtype)
 
     def take_each(self, indices: Sequence[Tensor], dtype: torch.dtype) -> Iterator[Batch]:
-        """What `take` gives for each of `indices`, made by data servers."""
+        """Yield one batch for each index tensor in `indices`, prefetched from the data servers."""
         return self.prefetcher.batches(self.rows, self.epoch, indices, dtype)
 
     def chunks(self, size: int, dtype: torch.dtype) -> Iterator[Batch]:
-        """All of them in order, at most `size` at a time."""
+        """Yield all examples in order, in locally built batches of at most `size`."""
         return self.rows.chunks(size, dtype)
 
 
@@ -171,16 +168,16 @@ R = TypeVar("R")
 
 
 def examples(run: ResolvedRun) -> Rows:
-    """The training examples of `run`, as an epoch changes them."""
+    """Return the training examples of `run`, with per-epoch augmentation and with sample weights in the labels."""
     dataset = run.dealt or run.dataset
     if dataset.train.weights is not None:
         train = packed(dataset.train)
-        dataset = replace(dataset, train=train, test=train, classes=0)  # whose labels are no longer classes
+        dataset = replace(dataset, train=train, test=train, classes=0)  # Packed labels are not class indices.
     return augmented(dataset, run.config.data.augmentation, run.seed, ahead=run.spare)
 
 
 def prefetched(rows: Rows, prefetcher: Prefetcher | None) -> Rows:
-    """`rows` as they are read by a worker with this line to the data servers, or with none."""
+    """Wrap `rows` so that minibatches come from the data servers, or return `rows` if `prefetcher` is None."""
     return Prefetched(rows, prefetcher) if prefetcher else rows
 
 
@@ -190,84 +187,83 @@ def with_data_servers(
     rows: Callable[[Communicator], Rows],
     work: Callable[[Communicator, Prefetcher | None], R | None],
 ) -> R | None:
-    """What `work` returns on ranks that train, or serve parameters; None on data servers. Collective.
+    """Serve minibatches on the data server ranks, and call `work` on all other ranks. Collective.
+
+    If a signal interrupts `work`, the data servers raise `Interrupted` too.
 
     Args:
-        comm: of all ranks.
-        run: which they carry out.
-        rows: its examples, as a rank of this communicator reads them.
-        work: is given the communicator of all but the data servers, and a worker's line to these.
+        comm: Communicator of all ranks.
+        run: Run that the ranks execute.
+        rows: Function that returns the training examples for a data server, given its communicator.
+        work: Function to run on workers and parameter servers. It receives a communicator without the data servers,
+            and a `Prefetcher` on workers that have data servers.
 
-    Raises:
-        Interrupted: as `work`, on data servers too.
+    Returns:
+        The result of `work`, or None on a data server.
     """
     if not run.data_servers:
         return work(comm, None)
-    first = run.servers + run.workers
-    trainers = comm.split(int(comm.rank >= first))
-    line = comm.split(None if comm.rank < run.servers else 0)
-    if comm.rank >= first and line:
-        DataServer(line, run.workers, rows(line), run.numerics.weights).serve()
+    first_data_server = run.servers + run.workers
+    trainers = comm.split(int(comm.rank >= first_data_server))
+    data_comm = comm.split(None if comm.rank < run.servers else 0)
+    if comm.rank >= first_data_server and data_comm:
+        DataServer(data_comm, run.workers, rows(data_comm), run.numerics.weights).serve()
         return None
     assert trainers is not None
-    prefetcher = Prefetcher(line, run.workers) if line else None
+    prefetcher = Prefetcher(data_comm, run.workers) if data_comm else None
     try:
-        found = work(trainers, prefetcher)
+        result = work(trainers, prefetcher)
     except Interrupted as error:
-        if prefetcher and virtual_time(comm) is None:  # which ends with the first rank that fails
+        if prefetcher and virtual_time(comm) is None:  # A simulation ends as soon as one rank raises.
             prefetcher.end(error.exit_code - 128)
         raise
     if prefetcher:
         prefetcher.end()
-    return found
+    return result
 
 
 class DataServer:
-    """Makes minibatches of `rows` for the first `workers` ranks of `comm`, as they ask for them."""
+    """A server that builds minibatches of `rows` on request for the first `workers` ranks of `comm`."""
 
     def __init__(self, comm: Communicator, workers: int, rows: Rows, dtype: torch.dtype) -> None:
         self._comm, self._rows, self._dtype = comm, rows, dtype
-        self._epoch, self._changed = -1, rows  # as they are in that epoch
-        self._working = set(range(workers))
-        self._given: list[Request] = []  # on their way: at most as many as workers have asked for
+        self._epoch, self._epoch_rows = -1, rows  # the last requested epoch, and the examples augmented for it
+        self._active_workers = set(range(workers))
+        self._pending_sends: list[Request] = []  # bounded by the number of open requests
 
     def serve(self) -> None:
-        """Answer until every worker has ended, or died.
-
-        Raises:
-            Interrupted: a signal stopped them.
-        """
-        asked, signal_number = torch.empty(2, dtype=torch.int64), 0
-        while self._working:
+        """Answer requests until every worker has finished or failed. Raise `Interrupted` if a signal stopped one."""
+        header, signal_number = torch.empty(2, dtype=torch.int64), 0
+        while self._active_workers:
             try:
-                worker = self._comm.recv(asked, None, ASKED)
-                size, number = asked.tolist()
+                worker = self._comm.recv(header, None, REQUEST_TAG)
+                size, number = header.tolist()
                 if size:
-                    self._give(worker, size, epoch=number)
+                    self._send_batch(worker, size, epoch=number)
                 else:
-                    self._working.discard(worker)
+                    self._active_workers.discard(worker)
                     signal_number = number
             except PeerLost as lost:
-                self._working -= lost.ranks
+                self._active_workers -= lost.ranks
         if signal_number:
-            raise Interrupted(signal_number, "stopped by a signal.")
+            raise Interrupted(signal_number, "Stopped by a signal.")
 
-    def _give(self, worker: int, size: int, epoch: int) -> None:
+    def _send_batch(self, worker: int, size: int, epoch: int) -> None:
         index = torch.empty(size, dtype=torch.int64)
-        self._comm.recv(index, worker, NUMBERS)
+        self._comm.recv(index, worker, INDEX_TAG)
         if epoch != self._epoch:
-            self._epoch, self._changed = epoch, rows_in(epoch, self._rows)
-        batch = self._changed.take(index, self._dtype)
-        self._forget_the_arrived()
-        self._given.append(self._comm.isend(batch.x, worker, X))
+            self._epoch, self._epoch_rows = epoch, rows_in(epoch, self._rows)
+        batch = self._epoch_rows.take(index, self._dtype)
+        self._drop_completed_sends()
+        self._pending_sends.append(self._comm.isend(batch.x, worker, X_TAG))
         if batch.y is not None:
-            self._given.append(self._comm.isend(batch.y, worker, Y))
+            self._pending_sends.append(self._comm.isend(batch.y, worker, Y_TAG))
 
-    def _forget_the_arrived(self) -> None:
-        given, self._given = self._given, []
-        for one in given:
+    def _drop_completed_sends(self) -> None:
+        sends, self._pending_sends = self._pending_sends, []
+        for send in sends:
             try:
-                if not one.done():
-                    self._given.append(one)
-            except PeerLost as lost:  # of another worker than the one that waits now
-                self._working -= lost.ranks
+                if not send.done():
+                    self._pending_sends.append(send)
+            except PeerLost as lost:  # The failed worker need not be the one that is being served.
+                self._active_workers -= lost.ranks

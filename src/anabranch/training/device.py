@@ -1,4 +1,4 @@
-"""What auto stands for in `--device`, `--dtype` and `--products` on this machine, and the GPU of this process."""
+"""Resolution of `auto` in `--device`, `--dtype` and `--matmul` for this machine, and selection of the GPU."""
 
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, replace
@@ -21,102 +21,102 @@ from anabranch.utils.launch_info import local_rank
 from anabranch.utils.notices import notice
 from anabranch.utils.status import logger
 
-FASTER = 1.3  # times as fast as float32 is fast
-WORTH_A_TRIAL = 10**9  # weights times examples: an epoch of a tenth of a second
-SECONDS = 0.01  # of timing
+MIN_BFLOAT16_SPEEDUP = 1.3  # speed-up over float32 at which bfloat16 is chosen
+WORTH_A_TRIAL = 10**9  # weights times examples from which matmul backends are timed: an epoch of about 0.1 s
+TIMING_SECONDS = 0.01  # time spent on timing matmuls
 
-_PRODUCTS, _BATCH = Products(((784, 500),), ((0, "up"),)), 125
+_MATMULS, _BATCH = Products(((784, 500),), ((0, "up"),)), 125
 
 
 def using_device(device: str, module: nn.Module | None = None) -> AbstractContextManager[None]:
-    """Return a context that selects the GPU for a call from a Python program, if `device` asks for one.
+    """Return a context that selects this process's GPU if `device` is "cuda" or "auto" and a GPU is available.
 
-    Enter it before MPI starts: UCX picks the network card nearest to the GPU that is current then.
+    Enter it before MPI starts, because UCX picks the NIC closest to the GPU that is current at that time.
     """
     return gpus.using(local_rank(), module) if device in ("auto", "cuda") and gpus.count() else nullcontext()
 
 
 def with_device(config: Config) -> Config:
-    """`config` with its device decided. On a GPU, "cuda" means this process's own from now on.
-
-    Args:
-        config: all options.
-    """
+    """Return `config` with device "auto" replaced by "cpu" or "cuda", and make this process's GPU the current one."""
     training = config.training
     if training.device == "auto" and not gpus.count():
-        logger.info("device auto: the CPU, for torch sees no GPU")
+        logger.info("device auto: using the CPU, because torch finds no GPU")
         training = replace(training, device="cpu")
     if training.device in ("auto", "cuda"):
         gpus.take(local_rank())
         training = replace(training, device="cuda")
     if training.dtype == "tf32" and training.device == "cpu":
-        notice("dtype tf32 is for GPUs: on the CPU it is float32.")
+        notice("dtype tf32 applies only to GPUs. Using float32 on the CPU.")
     return replace(config, training=training)
 
 
 def tell_moved(folder: RunDirectory, config: Config) -> None:
-    """A notice where the run in `folder` began on another device than it goes on."""
-    began, now = stored_config(folder.config).training.device, config.training.device
-    if began != now:
-        notice(f"the run in {folder.path} began on {began} and goes on on {now}, which rounds otherwise.")
+    """Warn if the run in `folder` is resumed on a different device type than it started on."""
+    original, current = stored_config(folder.config).training.device, config.training.device
+    if original != current:
+        notice(f"The run in {folder.path} started on {original} and resumes on {current}, so rounding will differ.")
 
 
 @dataclass(frozen=True)
 class Rates:
-    """Of this process's matrix products, on its threads, in GFLOP/s."""
+    """The matmul throughput of this process with its current thread count, in GFLOP/s."""
 
     float32: float
     bfloat16: float
 
     @property
     def choice(self) -> Precision:
-        """What auto stands for where these were measured."""
-        return "bf16-mixed" if self.bfloat16 >= FASTER * self.float32 else "float32"
+        """The precision that `--dtype auto` selects for these throughputs."""
+        return "bf16-mixed" if self.bfloat16 >= MIN_BFLOAT16_SPEEDUP * self.float32 else "float32"
 
     @property
     def sentence(self) -> str:
-        """The choice and its reason."""
-        rates = f"matrix products: bfloat16 {self.bfloat16:.0f}, float32 {self.float32:.0f} GFLOP/s"
+        """A log line with the selected precision and the measured throughputs."""
+        rates = f"matmul: bfloat16 {self.bfloat16:.0f}, float32 {self.float32:.0f} GFLOP/s"
         return f"dtype auto: {self.choice} ({rates})"
 
 
-def decided(asked: Arithmetic) -> Precision:
-    """`asked`; or, where that is auto, what suits this machine's processor, which is said in one line."""
-    if asked != "auto":
-        return asked
+def decided(requested: Arithmetic) -> Precision:
+    """Return the requested precision. For "auto", time CPU matmuls to choose one, and log the choice."""
+    if requested != "auto":
+        return requested
     rates = measured_rates()
     logger.info(rates.sentence)
     return rates.choice
 
 
-def decided_on_gpu(asked: Arithmetic) -> Precision:
-    """As `decided`, for a GPU, which is not timed: one that has bfloat16 products is fast with them."""
-    if asked != "auto":
-        return asked
+def decided_on_gpu(requested: Arithmetic) -> Precision:
+    """Return the requested precision. For "auto", choose bf16-mixed if the GPU supports bfloat16 natively."""
+    if requested != "auto":
+        return requested
     choice: Precision = "bf16-mixed" if torch.cuda.is_bf16_supported(including_emulation=False) else "float32"
     logger.info(f"dtype auto: {choice}")
     return choice
 
 
 def measured_rates() -> Rates:
-    """Of a product [125, 784] × [784, 500], timed for some hundredths of a second."""
-    runs = [step(_PRODUCTS, _BATCH, "float32"), step(_PRODUCTS, _BATCH, "bf16-mixed")]
-    float32, bfloat16 = (_BATCH * _PRODUCTS.flop / seconds / 1e9 for seconds in median_seconds(runs, SECONDS))
+    """Time a [125, 784] × [784, 500] matmul in float32 and in bfloat16, which takes a few hundredths of a second."""
+    runs = [step(_MATMULS, _BATCH, "float32"), step(_MATMULS, _BATCH, "bf16-mixed")]
+    float32, bfloat16 = (_BATCH * _MATMULS.flop / seconds / 1e9 for seconds in median_seconds(runs, TIMING_SECONDS))
     return Rates(float32, bfloat16)
 
 
 def with_products(numerics: Numerics, network: nn.Module, examples: int, batch: int, *, fused: bool = True) -> Numerics:
-    """With the ways to multiply that suit the largest layer of `network`, unless they were chosen.
+    """Return `numerics` with matmul "auto" replaced by the fastest backends for the largest layer of `network`.
 
-    `fused` says whether the loss and the ranks allow our own passes through a dense network.
+    An explicit choice is validated and kept. `fused` is whether the loss and the parallelism allow the built-in fused
+    forward and backward passes of a dense network.
     """
-    ours = numerics.device.type == "cpu" and (isinstance(network, DBN | RBM) or (fused and units_of(network)))
+    supported = numerics.device.type == "cpu" and (isinstance(network, DBN | RBM) or (fused and units_of(network)))
     if numerics.products != "auto":
         Ways.named(numerics.products, numerics.patterns)
-        if not ours and numerics.products != PLAIN:
-            notice(f"products {numerics.products} are for RBMs and dense classifiers on a CPU: torch multiplies here.")
+        if not supported and numerics.products != PLAIN:
+            notice(
+                f"The matmul backend {numerics.products} applies only to RBMs and dense classifiers on a CPU. "
+                "Using torch's matmul instead."
+            )
         return numerics
-    shapes = [p.shape for p in network.parameters() if p.dim() == 2] if ours else []
+    shapes = [p.shape for p in network.parameters() if p.dim() == 2] if supported else []
     if examples * sum(shape.numel() for shape in shapes) < WORTH_A_TRIAL:
         return replace(numerics, products=PLAIN)
     outputs, inputs = max(shapes, key=torch.Size.numel)

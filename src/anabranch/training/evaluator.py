@@ -1,4 +1,4 @@
-"""Evaluation of a run's network on its test set after each epoch, and the results at the end."""
+"""Evaluation of a run's network on the test set, after each epoch and at the end of training."""
 
 import math
 import time
@@ -33,29 +33,33 @@ from anabranch.utils.status import logger
 
 @dataclass(frozen=True)
 class Evaluator:
-    """The measurements of a run's network on its test set."""
+    """An evaluator that measures the error, loss and metrics of a network on the test set of `run`."""
 
     run: ResolvedRun
 
     @property
     def classifies(self) -> bool:
-        """Whether the examples have classes, and the network tells them apart."""
+        """Whether the dataset has class labels and the network outputs class scores."""
         return self.run.dataset.classes > 0 and self.run.parts.classifies
 
     def judgement(self, network: nn.Module) -> Judgement:
-        """All that is to be seen of its errors."""
+        """Evaluate the classifier `network` on the test set: its error, loss, per-class counts and worst mistakes."""
         return judge(network, self._batches(network), self.run.config.model.outputs)
 
     def regression(self, network: nn.Module) -> Regression | None:
-        """Likewise, if it is one."""
+        """Evaluate the regression `network` on the test set, or return None if the run is not a regression."""
         scaling = self.run.dataset.targets
         return regress(network, self._batches(network), scaling) if scaling else None
 
     def measure_error(self, network: nn.Module) -> tuple[float | None, float | None]:
-        """Return a classifier's error, and the built-in loss if the run uses it and it is finite."""
+        """Return the test error and the built-in test loss.
+
+        The error is None unless `network` is a classifier. The loss is None if it is not finite, or if the run uses a
+        custom loss.
+        """
         if self.classifies:
-            judgement = self.judgement(network)
-            error, loss = judgement.error, judgement.loss
+            classification = self.judgement(network)
+            error, loss = classification.error, classification.loss
         elif self.run.dataset.targets:
             error, loss = None, mean_loss(network, LOSSES["linear"], self._batches(network))
         else:
@@ -63,45 +67,54 @@ class Evaluator:
         return error, loss if self.run.parts.loss is None and math.isfinite(loss) else None
 
     def likelihood(self, model: nn.Module) -> dict[str, Any]:
-        """For the summary, if it was asked for."""
+        """Return the summary entry with a DBN's estimated log-likelihood, or {} if the run did not request one."""
         config, dataset = self.run.config, self.run.dataset
         if not (isinstance(model, DBN) and config.training.likelihood_each):
             return {}
         return {"likelihood": likelihood(model, {"training": dataset.train, config.measured_on: dataset.test})}
 
     def loss(self, network: nn.Module, loss: Loss) -> dict[str, float | None]:
-        """Of a loss that a program gives; None where it cannot take the test examples, for the network is trained."""
+        """Return the custom `loss` on the test set as {"test_loss": value}.
+
+        If the loss raises, the value is None and the exception is logged, so that the trained network is not lost.
+        """
         try:
             return {"test_loss": mean_loss(network, loss, self._batches(network))}
-        except Exception as error:  # a user's code may raise anything
-            logger.info(f"no test loss, for on the test part it raised {type(error).__name__}: {error}")
+        except Exception as error:  # User code may raise anything.
+            logger.info(f"Skipping the test loss: it raised {type(error).__name__} on the test set ({error}).")
             return {"test_loss": None}
 
     def metrics(self, network: nn.Module) -> dict[str, float | None]:
-        """Those of a program; None of one that cannot take the test examples, for the network is trained."""
-        found: dict[str, float | None] = {}
+        """Return the user's metrics on the test set, by name. A metric that raises is logged and reported as None."""
+        values: dict[str, float | None] = {}
         for name, metric in self.run.parts.metrics.items():
             try:
-                found[name] = measured(network, metric, self._batches(network))
-            except Exception as error:  # a user's code may raise anything
-                logger.info(f"no {name}, for on the test part it raised {type(error).__name__}: {error}")
-                found[name] = None
-        return found
+                values[name] = measured(network, metric, self._batches(network))
+            except Exception as error:  # User code may raise anything.
+                logger.info(f"Skipping the metric {name}: it raised {type(error).__name__} on the test set ({error}).")
+                values[name] = None
+        return values
 
     def check_finite(self, network: nn.Module, loss: float | None) -> None:
-        """Say that the loss on the test part is no number, which may be due to examples there."""
+        """Report a test loss that is not finite.
+
+        Raise `DivergedError` if the loss on some training examples is not finite either. Otherwise the test data is the
+        likely cause, and only a hint is logged.
+        """
         if loss is None or math.isfinite(loss):
             return
         run, examples = self.run, self.run.dataset.train
-        some = torch.split(torch.arange(min(CHUNK, len(examples))), examples.max_batch or run.training.batch)
-        batches = _beside(network, (examples.take(rows, run.numerics.weights) for rows in some))
-        own = LOSSES[run.config.model.outputs] if run.parts.loss is None else run.parts.loss
-        if not math.isfinite(mean_loss(network, own, batches)):
-            raise DivergedError(f"the loss on the test part is {loss} after training: {DivergedError.remedy}.")
-        logger.info(f"the loss on the test part is {loss}: look there for extreme values, or for missing targets")
+        index_batches = torch.split(torch.arange(min(CHUNK, len(examples))), examples.max_batch or run.training.batch)
+        batches = _move_to_network_device(
+            network, (examples.take(rows, run.numerics.weights) for rows in index_batches)
+        )
+        loss_function = LOSSES[run.config.model.outputs] if run.parts.loss is None else run.parts.loss
+        if not math.isfinite(mean_loss(network, loss_function, batches)):
+            raise DivergedError(f"Training diverged: the test loss is {loss}. To avoid this, {DivergedError.remedy}.")
+        logger.info(f"The test loss is {loss}. Check the test set for extreme values or missing targets.")
 
     def _batches(self, network: nn.Module) -> Iterator[Batch]:
-        return _beside(network, evaluation_batches(self.run.dataset.test, self.run.numerics.weights))
+        return _move_to_network_device(network, evaluation_batches(self.run.dataset.test, self.run.numerics.weights))
 
 
 class EpochEvaluation(Callback):
@@ -115,8 +128,8 @@ class EpochEvaluation(Callback):
         return replace(epoch, test_error=error, test_loss=loss, metrics=self._evaluator.metrics(self._network))
 
 
-def _beside(network: nn.Module, batches: Iterable[Batch]) -> Iterator[Batch]:
-    """`batches`, each where `network` is."""
+def _move_to_network_device(network: nn.Module, batches: Iterable[Batch]) -> Iterator[Batch]:
+    """Move each batch to the device of `network`."""
     device = next(network.parameters()).device
     return (moved(batch, device) for batch in batches)
 
@@ -132,25 +145,25 @@ def conclude_run(
     """Evaluate the trained model, write the results, and return the summary.
 
     Args:
-        run: The run that has finished.
-        folder: The run's folder, or None to write nothing.
-        model: The full model.
-        network: The model if it is supervised, the classifier made from a DBN, or None.
-        journal: Holds the summaries of the tasks.
-        began: The `time.monotonic` at which training began.
+        run: Run that has finished.
+        folder: Run directory, or None to write nothing.
+        model: Full (unsharded) model.
+        network: Network to evaluate: the model if it is supervised, the classifier made from a DBN, or None.
+        journal: Journal that holds the task summaries.
+        began: Value of `time.monotonic()` at the start of training.
     """
     parts, evaluator = run.parts, Evaluator(run)
     if folder and journal.model:
         restore_finished(folder, model, network, journal.finished)
-    # Some modules update buffers in evaluation mode, as quantization observers do. Test data must not get there.
-    trained = {name: tensor.clone() for name, tensor in ModuleState(model).tensors().items()}
-    judgement = evaluator.judgement(network) if network is not None and evaluator.classifies else None
+    # Some modules, such as quantization observers, update buffers in evaluation mode. Test data must not leak in.
+    trained_state = {name: tensor.clone() for name, tensor in ModuleState(model).tensors().items()}
+    classification = evaluator.judgement(network) if network is not None and evaluator.classifies else None
     regression = None if network is None else evaluator.regression(network)
     test_loss = {} if network is None or parts.loss is None else evaluator.loss(network, parts.loss)
     if network is not None:
-        value = judgement.loss if judgement else float(regression.predictions.sum()) if regression else None
+        value = classification.loss if classification else float(regression.predictions.sum()) if regression else None
         evaluator.check_finite(network, test_loss["test_loss"] if test_loss else value)
-    metrics = None if network is None else evaluator.metrics(network)  # on the device that it was trained on
+    metrics = None if network is None else evaluator.metrics(network)  # Metrics run on the training device.
     move_to_cpu(run, model, network)
     if folder:
         sampled = run.config.training.pretraining == "contrastive"
@@ -158,22 +171,22 @@ def conclude_run(
             folder,
             run.dataset,
             model,
-            judgement or regression,
+            classification or regression,
             run.numerics.weights,
             run.seed,
             sampled=sampled,
         )
-    error = judgement.error if judgement else None
-    if judgement and judgement.no_better and len(run.dataset.train) >= TRIAL:
-        journal.finished[-1].setdefault("remark", judgement.no_better)
-    # Measured on the CPU, by one process with all of the network.
-    known = works(run, model, network) if run.numerics.device.type == "cpu" and run.span == 1 else {}
-    work = {task: one for task, one in known.items() if run.phase_of(task).entry.counted}
-    tasks = with_speeds(journal.finished, work, run.numerics.precision)
+    error = classification.error if classification else None
+    if classification and classification.no_better and len(run.dataset.train) >= TRIAL:
+        journal.finished[-1].setdefault("remark", classification.no_better)
+    # The roofline is measured on the CPU, by one process that holds the full network.
+    task_work = works(run, model, network) if run.numerics.device.type == "cpu" and run.span == 1 else {}
+    counted_work = {task: task_cost for task, task_cost in task_work.items() if run.phase_of(task).entry.counted}
+    tasks = with_speeds(journal.finished, counted_work, run.numerics.precision)
     seconds = time.monotonic() - began
-    scores = {"regression": regression.scores} if regression else {"auc": judgement.auc} if judgement else {}
-    earlier = journal.earlier_seconds
-    ModuleState(model).load(trained)
+    scores = {"regression": regression.scores} if regression else {"auc": classification.auc} if classification else {}
+    earlier_seconds = journal.earlier_seconds
+    ModuleState(model).load(trained_state)
     summary = write_results(
         folder,
         run.config,
@@ -183,7 +196,7 @@ def conclude_run(
         tasks,
         error,
         seconds,
-        earlier,
+        earlier_seconds,
         run.dataset.preparation,
         metrics,
         evaluator.likelihood(model) | scores,

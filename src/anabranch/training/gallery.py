@@ -1,17 +1,17 @@
-"""What a finished run leaves to be looked at, for reports that have neither the network nor the data.
+"""Evaluation results and images that a finished run saves, so that HTML reports need neither the model nor the data.
 
-`evaluation.json`: how many test examples there are, the shape of their images, the name of the first layer's weights
-and the feature maps of a network that is no DBN, what the classifier made of the examples, and what the data call the
-classes.
-`pictures.safetensors`, where the examples are images, each [images, height, width] bytes, in colour with a last
-dimension of red, green and blue:
+`evaluation.json` holds the number of test examples, the image shape, the evaluation results and the class names. For a
+network other than a DBN, it also names the first layer's weights and describes the feature maps.
 
-    mistakes            the test examples that `evaluation.json` lists, the worst first
+`pictures.safetensors` is written if the examples are images. Its tensors are uint8 [images, height, width], with a
+trailing RGB dimension for color images:
+
+    mistakes            the test examples listed in `evaluation.json`, worst first
     originals           the first test examples
-    reconstructions.K   the same, up through K layers of the DBN and down again, mean-field
-    samples.K           visible means after GIBBS_STEPS of block Gibbs sampling in layer K, begun at the originals;
-                        of RBMs alone
-    maps.K              not bytes but float32: what comes out of the convolutional layer K for the first test example
+    reconstructions.K   mean-field reconstructions of the originals through K layers of the DBN
+    samples.K           visible means after GIBBS_STEPS of block Gibbs sampling in layer K, started at the originals
+                        (RBMs only)
+    maps.K              output of convolutional layer K for the first test example (float32, not uint8)
 """
 
 import math
@@ -34,25 +34,22 @@ from anabranch.training.run_directory import RunDirectory
 from anabranch.utils.files import write_bytes, write_json
 from anabranch.utils.tensorfile import tensor_bytes
 
-# What a convolutional network makes of one example: the maps between its layers, as hooks on its modules see them.
-
-
 MOST_LAYERS = 12
-MOST_MAPS = 16  # of a layer
-MOST_PIXELS = 64  # along a side
+MOST_MAPS = 16  # per layer
+MOST_PIXELS = 64  # per side
 CONVOLUTIONS = (nn.Conv2d, nn.ConvTranspose2d, LocallyConnected, PartialConvolution)
 
 
 @dataclass(frozen=True, eq=False)
 class FeatureMaps:
-    """What comes out of a convolutional layer.
+    """The feature maps that one convolutional layer produces for one example.
 
     Attributes:
-        layer: its number among the convolutional layers, from 1.
-        modules: the kinds of those that the example has passed, from the convolution to the last before the next.
-        shape: (maps, height, width) of all.
-        maps: the numbers of those that are kept, the most active first.
-        values: [kept, height, width] float32; of large maps the means of windows.
+        layer: Number of the layer among the convolutional layers, from 1.
+        modules: Class names of the modules applied, from the convolution to the last one before the next convolution.
+        shape: Shape (maps, height, width) of the layer's full output.
+        maps: Channel indices of the stored maps, largest norm first.
+        values: Stored maps, float32 [stored, height, width]. Large maps are downsampled by average pooling.
     """
 
     layer: int
@@ -64,14 +61,14 @@ class FeatureMaps:
 
 @dataclass(eq=False)
 class Features:
-    """What was seen of an example on its way through a network.
+    """The feature maps that forward hooks record while one example passes through a network.
 
     Attributes:
-        pixels: how many numbers the example has.
-        picture: (channels, height, width) in which it came to the first convolution; None: not seen.
-        layers: the convolutional ones, in the order in which they were called.
-        convolutions: how many were called; those that leave single pixels have no maps.
-        first: the first module called that has a matrix of weights, or filters.
+        pixels: Number of values in the example.
+        picture: Shape (channels, height, width) in which the example reached the first convolution, or None if unknown.
+        layers: Feature maps of the convolutional layers, in call order.
+        convolutions: Number of convolutions called. A convolution with 1x1 output has no entry in `layers`.
+        first: First module called that has a weight matrix or filters.
     """
 
     pixels: int = 0
@@ -79,66 +76,69 @@ class Features:
     layers: list[FeatureMaps] = field(default_factory=list)
     convolutions: int = 0
     first: nn.Module | None = None
-    _goes_on: bool = False
+    _in_layer: bool = False
 
     def as_json(self) -> dict[str, Any]:
-        """All but the values, for `evaluation.json`; empty of a network without convolutions."""
+        """Return the feature map metadata for `evaluation.json`, or {} for a network without convolutions."""
         maps = [
-            {"layer": one.layer, "modules": one.modules, "shape": one.shape, "maps": one.maps} for one in self.layers
+            {"layer": entry.layer, "modules": entry.modules, "shape": entry.shape, "maps": entry.maps}
+            for entry in self.layers
         ]
         return {"convolutions": self.convolutions, "feature_maps": maps} if self.convolutions else {}
 
     def tensors(self) -> dict[str, Tensor]:
-        """The values, for `pictures.safetensors`."""
-        return {f"maps.{one.layer}": one.values for one in self.layers}
+        """Return the feature map tensors for `pictures.safetensors`, by name."""
+        return {f"maps.{entry.layer}": entry.values for entry in self.layers}
 
     def see(self, module: nn.Module, inputs: tuple[Any, ...], output: Any) -> None:
-        """Note the output of a module; a forward hook."""
-        begins, weight = isinstance(module, CONVOLUTIONS), getattr(module, "weight", None)
+        """Record the output of `module`. This method is registered as a forward hook."""
+        is_convolution, weight = isinstance(module, CONVOLUTIONS), getattr(module, "weight", None)
         if self.first is None and isinstance(weight, Tensor) and weight.ndim > 1:
             self.first = module
         if not self.convolutions and self.picture is None:
-            passed = [x for x in (inputs if begins else (*inputs, output)) if _is_picture(x)]
-            self.picture = next((tuple(x.shape[1:]) for x in passed if x.numel() == self.pixels), None)
-        self.convolutions += begins
-        self._goes_on = _is_picture(output) and (
-            begins or (self._goes_on and output.shape[1] == self.layers[-1].shape[0])
+            images = [x for x in (inputs if is_convolution else (*inputs, output)) if _is_image(x)]
+            self.picture = next((tuple(x.shape[1:]) for x in images if x.numel() == self.pixels), None)
+        self.convolutions += is_convolution
+        self._in_layer = _is_image(output) and (
+            is_convolution or (self._in_layer and output.shape[1] == self.layers[-1].shape[0])
         )
-        if self._goes_on:
-            before = () if begins else self.layers.pop().modules
-            self.layers.append(_most_active(output[0], self.convolutions, (*before, type(module).__name__)))
+        if self._in_layer:
+            previous_modules = () if is_convolution else self.layers.pop().modules
+            self.layers.append(
+                _select_most_active(output[0], self.convolutions, (*previous_modules, type(module).__name__))
+            )
 
 
 @torch.no_grad()
 def features(network: nn.Module, examples: Examples, dtype: torch.dtype) -> Features:
-    """What `network` makes of the first example, in `dtype`; nothing of a network without convolutions.
+    """Run the first example through `network` and return its feature maps, which are empty without convolutions.
 
-    Of more than MOST_LAYERS layers those are kept that lie evenly from the first to the last.
+    If there are more than `MAX_LAYERS` layers, an evenly spaced subset is kept, including the first and the last.
     """
-    found = Features()
+    recording = Features()
     if not any(isinstance(module, CONVOLUTIONS) for module in network.modules()):
-        return found
-    # A user's code may raise anything, and the run is finished: what was seen until then is right all the same.
+        return recording
+    # User code may raise anything. The run has finished, and the maps recorded up to that point are still valid.
     with suppress(Exception), evaluating(network), ExitStack() as hooks:
         batch = examples.take(torch.arange(1), dtype)
-        found.pixels = batch.x.numel()
+        recording.pixels = batch.x.numel()
         for module in network.modules():
             if isinstance(module, CONVOLUTIONS) or not any(module.children()):
-                hooks.enter_context(module.register_forward_hook(found.see))
+                hooks.enter_context(module.register_forward_hook(recording.see))
         batch.through(network)
-    last = len(found.layers) - 1
+    last = len(recording.layers) - 1
     if last >= MOST_LAYERS:
-        found.layers = [found.layers[round(n * last / (MOST_LAYERS - 1))] for n in range(MOST_LAYERS)]
-    return found
+        recording.layers = [recording.layers[round(n * last / (MOST_LAYERS - 1))] for n in range(MOST_LAYERS)]
+    return recording
 
 
-def _is_picture(value: Any) -> bool:
-    """Whether it is [1, channels, height, width], of more than single pixels."""
+def _is_image(value: Any) -> bool:
+    """Return whether `value` is a tensor [1, channels, height, width] with more than one pixel per channel."""
     return isinstance(value, Tensor) and value.ndim == 4 and len(value) == 1 and value.shape[2:].numel() > 1
 
 
-def _most_active(maps: Tensor, layer: int, modules: tuple[str, ...]) -> FeatureMaps:
-    """Those of the largest norm. They are copied, for the next module may write over them."""
+def _select_most_active(maps: Tensor, layer: int, modules: tuple[str, ...]) -> FeatureMaps:
+    """Select the feature maps with the largest norm, and copy them because the next module may work in place."""
     chosen = maps.float().flatten(1).norm(dim=1).argsort(descending=True, stable=True)[:MOST_MAPS]
     window = math.ceil(max(maps.shape[1:]) / MOST_PIXELS)
     values = F.avg_pool2d(maps[chosen].float(), window, ceil_mode=True)
@@ -147,8 +147,8 @@ def _most_active(maps: Tensor, layer: int, modules: tuple[str, ...]) -> FeatureM
 
 SHOWN = 16
 GIBBS_STEPS = 100
-_MOST_COLUMNS = 30
-_COLOURS = 3  # red, green and blue
+_MAX_COLUMNS = 30
+_RGB_CHANNELS = 3  # red, green and blue
 _STREAM = int.from_bytes(b"gallery")
 
 
@@ -156,118 +156,123 @@ def write_gallery(
     folder: RunDirectory,
     dataset: Dataset,
     model: nn.Module,
-    judgement: Judgement | Regression | None,
+    evaluation: Judgement | Regression | None,
     dtype: torch.dtype,
     seed: int,
     *,
     sampled: bool = True,
 ) -> None:
-    """Write `evaluation.json` and, of images, `pictures.safetensors`.
+    """Write the inputs of the HTML report: `evaluation.json` and, for image data, `pictures.safetensors`.
 
     Args:
-        folder: of the run.
-        dataset: whose test examples are shown.
-        model: what was trained; of a DBN and of a convolutional network the layers are shown, too.
-        judgement: of the classifier or the regression, if there is one.
-        dtype: of the model's arithmetic.
-        seed: of the sampling.
-        sampled: whether a DBN's layers are sampled from; those that were trained as autoencoders cannot be.
+        folder: Run directory.
+        dataset: Dataset whose test examples are shown.
+        model: Trained model. The layers of a DBN or a convolutional network are visualized too.
+        evaluation: Test results of the classifier or the regression, if there is one.
+        dtype: Floating-point dtype of the model.
+        seed: Seed for Gibbs sampling.
+        sampled: Whether to draw samples from a DBN's layers. Layers trained as autoencoders cannot be sampled.
     """
-    seen = features(model, dataset.test, dtype)
-    shape = _image_shape(dataset, seen)
+    recording = features(model, dataset.test, dtype)
+    shape = _image_shape(dataset, recording)
     content: dict[str, Any] = {"image_shape": shape if shape and len(shape) == 2 else None, "gibbs_steps": GIBBS_STEPS}
     if not isinstance(model, DBN):
-        content |= {"first_layer": _first_layer(model, seen.first)} | seen.as_json()
-    content |= judgement.as_json() if judgement else {"examples": len(dataset.test)}
+        content |= {"first_layer": _find_first_weight_name(model, recording.first)} | recording.as_json()
+    content |= evaluation.as_json() if evaluation else {"examples": len(dataset.test)}
     locate(content.get("mistakes", []), dataset.test, dataset.preparation)
     if dataset.classes:
-        names, outputs = dataset.class_names, len(judgement.counts) if isinstance(judgement, Judgement) else 0
-        content["class_names"] = [*names, *map(str, range(len(names), outputs))]  # some may not occur in the data
+        names, outputs = dataset.class_names, len(evaluation.counts) if isinstance(evaluation, Judgement) else 0
+        content["class_names"] = [*names, *map(str, range(len(names), outputs))]  # Outputs may outnumber classes.
     write_json(folder.evaluation, content)
-    tensors = seen.tensors()
+    tensors = recording.tensors()
     if shape is not None:
-        images = _examples(dataset.test, [one["row"] for one in content.get("mistakes", ())], dtype)
+        images = _take_images(dataset.test, [mistake["row"] for mistake in content.get("mistakes", ())], dtype)
         if isinstance(model, DBN):
             images |= layer_images(model, images["originals"], seed, sampled=sampled)
-        stored = _as_stored(images, dataset)
-        tensors |= as_bytes(stored or images, shape, (0.0, 1.0) if stored else limits(images["originals"]))
+        unscaled = _undo_pixel_scaling(images, dataset)
+        tensors |= as_bytes(unscaled or images, shape, (0.0, 1.0) if unscaled else limits(images["originals"]))
     if tensors:
         write_bytes(folder.pictures, tensor_bytes(tensors))
 
 
 def locate(mistakes: list[dict[str, Any]], examples: Examples, preparation: Preparation | None) -> None:
-    """Add to each mistake where it is stored, and the cells of its row if that is one of a narrow table."""
+    """Add to each entry of `mistakes` the example's location in the source data and, for a narrow table, its values."""
     narrow = (
         preparation
         and preparation.kind == "table"
         and not preparation.scaling.binary
-        and 0 < len(preparation.columns) <= _MOST_COLUMNS
+        and 0 < len(preparation.columns) <= _MAX_COLUMNS
     )
-    for one in mistakes:
+    for mistake in mistakes:
         if examples.origin is not None:
-            one[examples.origin.kind] = examples.origin.places[[one["row"]]].tolist()[0]
+            mistake[examples.origin.kind] = examples.origin.places[[mistake["row"]]].tolist()[0]
         if preparation and narrow:
-            one["cells"] = preparation.cells(examples.take(torch.tensor([one["row"]]), torch.float64).x.flatten())
+            mistake["cells"] = preparation.cells(
+                examples.take(torch.tensor([mistake["row"]]), torch.float64).x.flatten()
+            )
 
 
-def _image_shape(dataset: Dataset, seen: Features) -> tuple[int, ...] | None:
-    """(height, width) of grey images, (3, height, width) of those in colour; None where the examples are neither.
+def _image_shape(dataset: Dataset, recording: Features) -> tuple[int, ...] | None:
+    """Return (height, width) for grayscale images, (3, height, width) for color images, or None for other data.
 
-    Rows of pixels may be images to the network alone.
+    If the dataset has flat rows, the shape in which the network's first convolution received them is used.
     """
     if dataset.image_shape is not None:
         return dataset.image_shape
-    known = [shape for shape in (dataset.shape, seen.picture) if shape is not None and len(shape) == 3]
-    return next((shape[1:] if shape[0] == 1 else shape for shape in known if shape[0] in (1, _COLOURS)), None)
+    shapes = [shape for shape in (dataset.shape, recording.picture) if shape is not None and len(shape) == 3]
+    return next((shape[1:] if shape[0] == 1 else shape for shape in shapes if shape[0] in (1, _RGB_CHANNELS)), None)
 
 
-def _examples(test: Examples, mistakes: list[int], dtype: torch.dtype) -> dict[str, Tensor]:
-    """The first of them, and the worst mistakes."""
-    found = {"originals": test.take(torch.arange(min(SHOWN, len(test))), dtype).x}
+def _take_images(test: Examples, mistakes: list[int], dtype: torch.dtype) -> dict[str, Tensor]:
+    """Return the inputs of the first test examples ("originals") and of the worst mistakes ("mistakes")."""
+    images = {"originals": test.take(torch.arange(min(SHOWN, len(test))), dtype).x}
     if mistakes:
-        found["mistakes"] = test.take(torch.tensor(mistakes), dtype).x
-    return found
+        images["mistakes"] = test.take(torch.tensor(mistakes), dtype).x
+    return images
 
 
-def _as_stored(images: dict[str, Tensor], dataset: Dataset) -> dict[str, Tensor]:
-    """Their brightness before each pixel got a scale of its own; nothing where none has."""
+def _undo_pixel_scaling(images: dict[str, Tensor], dataset: Dataset) -> dict[str, Tensor]:
+    """Undo per-pixel scaling to restore the images' brightness, or return {} if pixels were not scaled separately."""
     if dataset.preparation is None:
         return {}
-    found = {name: dataset.preparation.scaling.brightness(values) for name, values in images.items()}
-    return {name: values for name, values in found.items() if values is not None}
+    unscaled = {name: dataset.preparation.scaling.brightness(values) for name, values in images.items()}
+    return {name: values for name, values in unscaled.items() if values is not None}
 
 
-def _first_layer(model: nn.Module, called: nn.Module | None) -> str | None:
-    """The name of the first weights, a matrix or filters: of what was `called` first, or in the order of making."""
-    if called is not None:
-        return next(f"{name}.weight".lstrip(".") for name, module in model.named_modules() if module is called)
+def _find_first_weight_name(model: nn.Module, first_called: nn.Module | None) -> str | None:
+    """Return the name of the first layer's weight matrix or filters.
+
+    The first layer is `first_called` if it is known, and otherwise the first in registration order.
+    """
+    if first_called is not None:
+        return next(f"{name}.weight".lstrip(".") for name, module in model.named_modules() if module is first_called)
     return next((name for name, p in model.named_parameters() if ".weight" in name and p.ndim > 1), None)
 
 
 @torch.no_grad()
 def layer_images(dbn: DBN, originals: Tensor, seed: int, *, sampled: bool = True) -> dict[str, Tensor]:
-    """Reconstructions of every layer, and samples, by name, from `originals` [n, input] to [n, input] each."""
-    found, below = dict[str, Tensor](), originals
+    """Return the reconstructions and Gibbs samples of `originals` [n, input] for each DBN layer, each [n, input]."""
+    images, layer_input = dict[str, Tensor](), originals
     for number, rbm in enumerate(dbn.layers, 1):
         if sampled:
-            chance = generator(_STREAM, seed, number)
-            visible = rbm.sample(len(below), steps=GIBBS_STEPS - 1, generator=chance, start=below)
-            found[f"samples.{number}"] = dbn.down_from(rbm.visible_mean(rbm.sample_hidden(visible, chance)), number - 1)
-        below = rbm(below)
-        found[f"reconstructions.{number}"] = dbn.down_from(below, number)
-    return found
+            rng = generator(_STREAM, seed, number)
+            visible = rbm.sample(len(layer_input), steps=GIBBS_STEPS - 1, generator=rng, start=layer_input)
+            images[f"samples.{number}"] = dbn.down_from(rbm.visible_mean(rbm.sample_hidden(visible, rng)), number - 1)
+        layer_input = rbm(layer_input)
+        images[f"reconstructions.{number}"] = dbn.down_from(layer_input, number)
+    return images
 
 
 def limits(originals: Tensor) -> tuple[float, float]:
-    """The values that are drawn black and white: 0 and 1 of probabilities, else the least and the greatest."""
+    """Return the values to draw as black and white: 0 and 1 for probabilities, otherwise the minimum and maximum."""
     low, high = float(originals.min()), float(originals.max())
     return (0.0, 1.0) if low >= 0 and high <= 1 else (low, high)
 
 
 def as_bytes(images: dict[str, Tensor], shape: tuple[int, ...], limits: tuple[float, float]) -> dict[str, Tensor]:
-    """[n, values] to bytes [n, height, width], or [n, height, width, 3] of a `shape` (3, height, width).
+    """Convert flat images [n, values] to uint8 [n, height, width], or to [n, height, width, 3] if `shape` is RGB.
 
-    What is beyond the limits is cut off.
+    Values outside `limits` are clipped.
     """
     low, high = limits
     scaled = {name: (values.double() - low) / max(high - low, 1e-12) for name, values in images.items()}

@@ -1,7 +1,7 @@
-"""Find out whether a user's module takes ids, and in which dtype, by tracing a forward pass.
+"""Detection of whether a user's module takes integer ids (such as tokens), and in which dtype, by tracing a pass.
 
-The data cannot tell: the same bytes may be pixels or tokens. Nor can the layers: a vision transformer has an embedding,
-and `F.one_hot` needs none.
+The data alone is ambiguous, because the same bytes may be pixels or tokens. So are the layers: a vision transformer has
+an embedding, and `F.one_hot` needs none.
 """
 
 import threading
@@ -29,22 +29,22 @@ from anabranch.utils.notices import notice
 _LOOKUPS = (F.embedding, F.embedding_bag, F.one_hot)
 _CASTS = {"long", "int", "short", "to", "type", "type_as", "as_tensor", "tensor"}
 _KEEP_VALUES = _CASTS | {"float", "double"}
-_PRODUCTS = {"mul", "mul_", "__mul__", "__rmul__", "__imul__"}
+_MULTIPLICATIONS = {"mul", "mul_", "__mul__", "__rmul__", "__imul__"}
 _INDEX_DTYPES = (torch.int64, torch.int32)
-_STANCE_LOCK = threading.RLock()  # the compiler's stance is process-wide: threads must restore it in order
+_STANCE_LOCK = threading.RLock()  # The compiler's stance is process-wide, so threads must restore it in order.
 
 
 class InputTrace(TorchFunctionMode):
-    """Record of what a forward pass does with its first input.
+    """A record of the operations that a module's forward pass applies to its first input.
 
     Attributes:
-        failed: whether the pass raised an exception.
-        looked_up: whether the input went to an embedding, or was one-hot encoded.
-        cast: whether the module converted the input to an index dtype.
-        cast_nan: whether it so converted a NaN, with which a caller can mark columns.
-        rounded: whether the module rounded the input.
-        divided_by_255: whether the module scaled the input as pixels are scaled.
-        made_integers: whether the module computed integers from any floating-point tensor.
+        failed: Whether the pass raised an exception.
+        looked_up: Whether the input was passed to an embedding, or was one-hot encoded.
+        cast: Whether the module converted the input to an index dtype.
+        cast_nan: Whether that conversion included a NaN. Callers use NaN to mark the columns of interest.
+        rounded: Whether the module rounded the input.
+        divided_by_255: Whether the module divided the input by 255 or 127.5, as is usual for pixels.
+        made_integers: Whether the module computed integers from any floating-point tensor.
     """
 
     def __init__(self, module: nn.Module, batch: Batch, max_batch: int | None = None) -> None:
@@ -52,17 +52,17 @@ class InputTrace(TorchFunctionMode):
         self.failed = self.looked_up = self.cast = self.cast_nan = self.rounded = self.made_integers = False
         self.divided_by_255 = False
         self._module = module
-        self._inputs: dict[int, Tensor] = {}  # holding the tensors keeps their ids unique
+        self._inputs: dict[int, Tensor] = {}  # Holding the tensors keeps their `id()` unique.
         try:
             with _uncompiled(module):
                 output_of(module, batch, max_batch, self._forward)
-        except Exception:  # a user's code may raise anything; the trial pass reports it
+        except Exception:  # User code may raise anything. `check_user_module` reports the error later.
             self.failed = True
         self._inputs.clear()
 
     @property
     def uses_ids(self) -> bool:
-        """Whether the module used the input as ids."""
+        """Whether the module used its input as integer indices."""
         return self.looked_up or self.cast
 
     def _forward(self, batch: Batch) -> Any:
@@ -77,14 +77,14 @@ class InputTrace(TorchFunctionMode):
         if func in _LOOKUPS and traced and traced[0] is tensors[0]:
             self.looked_up = True
         if func is F.embedding and bool(((args[0] < 0) | (args[0] >= len(args[1]))).any()):
-            raise IndexError("index out of range")  # on a GPU the lookup itself would end the CUDA context
+            raise IndexError("index out of range")  # On a GPU, the lookup itself would invalidate the CUDA context.
         result = func(*args, **(kwargs or {}))
         if isinstance(result, Tensor) and result.dtype in _INDEX_DTYPES:
             self.made_integers |= any(x.is_floating_point() for x in tensors)
             if name in _CASTS and traced and traced[0] is tensors[0]:
                 self.cast, self.cast_nan = True, self.cast_nan or bool(traced[0].isnan().any())
                 if self.cast_nan:
-                    raise ValueError("NaN is not an index")
+                    raise ValueError("NaN cannot be converted to an index.")
         if traced:
             self.rounded |= name == "round"
             numbers = [x for x in operands if isinstance(x, int | float)]
@@ -101,8 +101,11 @@ class InputTrace(TorchFunctionMode):
 
 @contextmanager
 def _uncompiled(module: nn.Module) -> Iterator[None]:
-    """Run a compiled module eagerly. It would be compiled again for the trace and for every dtype."""
-    if any(hasattr(part, "_orig_mod") or getattr(part, "_compiled_call_impl", None) for part in module.modules()):
+    """Run a compiled module eagerly within the block, to avoid recompiling it for the trace and for every dtype."""
+    if any(
+        hasattr(submodule, "_orig_mod") or getattr(submodule, "_compiled_call_impl", None)
+        for submodule in module.modules()
+    ):
         with _STANCE_LOCK, torch.compiler.set_stance("force_eager"):
             yield
     else:
@@ -110,25 +113,25 @@ def _uncompiled(module: nn.Module) -> Iterator[None]:
 
 
 def _rescales(name: str, operands: list[Any]) -> bool:
-    """Whether an operation treats the input as a magnitude: `(255 * x).long()` quantizes pixels in [0, 1]."""
+    """Return whether an operation treats its input as a magnitude rather than an id, as in `(255 * x).long()`."""
     if any(isinstance(x, nn.Parameter) or (isinstance(x, float) and not x.is_integer()) for x in operands):
         return True
-    return name in _PRODUCTS and any(isinstance(x, int | float) for x in operands)
+    return name in _MULTIPLICATIONS and any(isinstance(x, int | float) for x in operands)
 
 
 def id_finder(
-    module: Callable[[], nn.Module], batch_size: int | None, noted: Note | None = None, scale: Scale = "auto"
+    module: Callable[[], nn.Module], batch_size: int | None, data_note: Note | None = None, scale: Scale = "auto"
 ) -> FindIds:
-    """Return the function that decides whether training features are ids.
+    """Return a function that decides whether the training features are integer ids, such as tokens.
 
     Args:
-        module: returns the user's module. It is called only if the features could be ids.
-        batch_size: of training, if it is known.
-        noted: the data note of a run that is resumed, which keeps the decision that it began with.
-        scale: the run's option for features that are not ids.
+        module: Function that returns the user's module. It is called only if the features could be ids.
+        batch_size: Training batch size, if it is known.
+        data_note: Stored data description of a resumed run, which keeps its original decision.
+        scale: The run's scaling option for features that are not ids.
     """
-    if noted is not None:
-        return lambda *_: noted.preparation.scaling.ids if noted.preparation else None
+    if data_note is not None:
+        return lambda *_: data_note.preparation.scaling.ids if data_note.preparation else None
     return lambda train, shape, stored: _find_ids(module, replace(train, max_batch=batch_size), shape, stored, scale)
 
 
@@ -144,7 +147,7 @@ def _find_ids(
     train = replace(train, shape=None)
     first = train.take(trial_rows(train), torch.float64)
     if first.inputs is not None:
-        return _find_in_several(get_module(), train)
+        return _find_ids_in_multiple_inputs(get_module(), train)
     sample = train.take(sample_rows(train), torch.float64).x
     integral = (sample == sample.round()).all(0)
     if stored.is_floating_point and not bool((sample[:, integral] > 1).any()):
@@ -159,7 +162,7 @@ def _find_ids(
 
     if not stored.is_floating_point and _has_embedding(module):
         trace = probe.trace(values, torch.int64)
-        if not trace.failed and (trace.uses_ids or _is_scripted(module)):  # TorchScript hides its operations
+        if not trace.failed and (trace.uses_ids or _is_scripted(module)):  # TorchScript hides its operations.
             return "int64"
     # 0 and 1 are valid both as ids and as scaled values.
     as_floats = probe.trace(values.clamp(0, 1), probe.dtype)
@@ -170,7 +173,7 @@ def _find_ids(
                 f"use {flag('scale', 'none')}."
             )
         return None
-    largest = sample.abs().amax(0) if train.mapped else _largest(train)
+    largest = sample.abs().amax(0) if train.mapped else _max_abs_per_feature(train)
     inexact = integral & (largest > 2 / torch.finfo(probe.dtype).eps)
     floats_work = as_floats.uses_ids and not probe.trace(values, probe.dtype).failed
     if not (floats_work and stored.is_floating_point and not bool(inexact.any())):
@@ -187,12 +190,15 @@ def _find_ids(
         return "float"
     if not as_floats.uses_ids or (as_floats.rounded and not as_floats.failed):  # `x.round().long()` of [0, 1]
         return None
-    # Nothing works, for example because an id is out of range. The trial pass is to report that, and not the dtype.
+    # No dtype works, for example because an id is out of range. `check_user_module` should report that.
     return "int64" if integers else "float"
 
 
-def _find_in_several(module: nn.Module, train: Examples) -> IdType | None:
-    """Several inputs are never scaled and keep their dtypes, unless the module needs narrow integers widened."""
+def _find_ids_in_multiple_inputs(module: nn.Module, train: Examples) -> IdType | None:
+    """Return the id dtype for a module with several inputs, or None.
+
+    Such inputs are never scaled. They keep their dtypes, unless the module needs narrow integers widened to int64.
+    """
     dtype, rows = _float_dtype(module), trial_rows(train)
     batch, widened = train.take(rows, dtype), replace(train, ids="int64").take(rows, dtype)
     narrow = any(x.dtype != wide.dtype for x, wide in zip(batch.tensors, widened.tensors, strict=True))
@@ -207,7 +213,7 @@ def _find_in_several(module: nn.Module, train: Examples) -> IdType | None:
 
 @dataclass(frozen=True)
 class _Probe:
-    """A module with the shapes in which it may take an example, and the dtype of its weights."""
+    """A module to trace, with the input shapes that it may accept and the dtype of its weights."""
 
     module: nn.Module
     max_batch: int | None
@@ -215,7 +221,10 @@ class _Probe:
     dtype: torch.dtype
 
     def trace(self, values: Tensor, dtype: torch.dtype) -> InputTrace:
-        """Trace `values` [batch, features] in the first shape that works, or else the one that gets furthest."""
+        """Trace a forward pass on `values` [batch, features] in the first input shape that works.
+
+        If every shape fails, return the trace that got furthest.
+        """
         failures = []
         for trace in self._traces(values, dtype):
             if not trace.failed:
@@ -229,7 +238,7 @@ class _Probe:
             yield InputTrace(self.module, Batch(x if shape is None else x.view(-1, *shape)), self.max_batch)
 
 
-def _largest(train: Examples) -> Tensor:
+def _max_abs_per_feature(train: Examples) -> Tensor:
     bounds = ranges(train)
     return torch.maximum(bounds.low.abs(), bounds.high.abs())
 
@@ -240,9 +249,9 @@ def _float_dtype(module: nn.Module) -> torch.dtype:
 
 def _has_embedding(module: nn.Module) -> bool:
     return any(
-        isinstance(part, nn.Embedding | nn.EmbeddingBag)
-        or getattr(part, "original_name", "") in ("Embedding", "EmbeddingBag")
-        for part in module.modules()
+        isinstance(submodule, nn.Embedding | nn.EmbeddingBag)
+        or getattr(submodule, "original_name", "") in ("Embedding", "EmbeddingBag")
+        for submodule in module.modules()
     )
 
 

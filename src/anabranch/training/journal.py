@@ -1,4 +1,4 @@
-"""The link between a rank's tasks and the run's callbacks and checkpoints."""
+"""The run journal, which connects a rank's training tasks to the run's callbacks and checkpoints."""
 
 import math
 import time
@@ -23,19 +23,21 @@ from anabranch.utils.notices import notice
 from anabranch.utils.signals import StopFlag
 from anabranch.utils.status import logger
 
-PERIOD = 0.5  # seconds between two polls
-SHORT = 1.0  # seconds: an epoch that takes no longer is always finished
-_GROWTH = 8  # of the steps between two polls, at most: a few fast steps tell little
+PERIOD = 0.5  # target number of seconds between two polls
+SHORT = 1.0  # An epoch is never interrupted before it has run for this many seconds.
+_MAX_INTERVAL_GROWTH = (
+    8  # Limit the growth of the poll interval to this factor, because a few fast steps are weak evidence.
+)
 
 
 class Polls:
-    """The schedule by which the synchronous ranks of a task agree, within an epoch, whether to stop or to save.
+    """The schedule on which synchronous ranks poll each other for stop and checkpoint requests within an epoch.
 
     All ranks must poll after the same step, and rarely, because a poll makes them wait for the slowest. So each poll
     also sets the number of steps before the next.
 
     Attributes:
-        interval: steps between two; the same on all ranks.
+        interval: Number of steps between two polls. It is the same on all ranks.
     """
 
     def __init__(self) -> None:
@@ -43,38 +45,38 @@ class Polls:
         self.begin_epoch()
 
     def begin_epoch(self) -> None:
-        """The ranks have just met."""
+        """Reset the step counter and the timers at the start of an epoch, when the ranks have just synchronized."""
         self._steps = 0
         self._began = self._last = time.monotonic()
 
     def is_due(self) -> bool:
-        """Count a step; whether a poll follows it."""
+        """Count one training step, and return whether the ranks should poll after it."""
         self._steps += 1
         return self._steps >= self.interval
 
     def proposal(self) -> int:
-        """The interval that would suit this rank, as it comes to a poll."""
+        """Return this rank's preferred number of steps until the next poll, and restart the step count."""
         before, self._last, self._steps = self._last, time.monotonic(), 0
-        return max(1, int(self.interval * PERIOD / max(self._last - before, PERIOD / _GROWTH)))
+        return max(1, int(self.interval * PERIOD / max(self._last - before, PERIOD / _MAX_INTERVAL_GROWTH)))
 
     @property
     def long(self) -> bool:
-        """Whether this epoch is worth breaking off."""
+        """Whether the current epoch has run long enough to be worth interrupting."""
         return time.monotonic() - self._began >= SHORT
 
 
 class RunJournal(Silent):
-    """The `Journal` of one rank: it summarizes each task, calls the callbacks, and saves checkpoints.
+    """One rank's `Journal`, which summarizes each training task, calls the callbacks, and saves checkpoints.
 
     Args:
-        comm: The communicator of all training ranks. Its rank 0 is the leader, which calls the callbacks.
-        checkpoints: This rank's checkpoints.
-        stop: The flag that signals raise.
+        comm: Communicator of all training ranks. Its rank 0 is the leader, which calls the callbacks.
+        checkpoints: This rank's checkpoint manager.
+        stop: Flag that is set when a stop signal arrives.
         callbacks: Callbacks that every rank has, although only the leader calls them.
-        make_leader_callbacks: Creates the callbacks that only the leader has, because they open files or connections.
+        make_leader_callbacks: Function that creates the leader-only callbacks, which open files or connections.
         virtual: Whether to record the communicator's virtual time.
         collect_throughput: Whether all ranks report their working and waiting time after each epoch.
-        memory: Restores and saves task states in place of the files of `checkpoints`.
+        memory: In-memory store that restores and saves task states instead of the checkpoint files.
 
     Attributes:
         finished: Summaries of the finished tasks: task, epochs, quantity, error, examples, seconds.
@@ -107,9 +109,9 @@ class RunJournal(Silent):
         recorded = Extent(progress.recorded_bytes, progress.recorded_sha256) if progress else None
         self._recorder = Recorder(folder.steps, recorded) if self._leads and folder else None
         self._leader_recorder: list[Any] | None = None  # the last state that the leader has sent
-        self._own_callbacks: list[Callback] = []
+        self._local_callbacks: list[Callback] = []
         self._callbacks = self._create_callbacks() if self._leads else []
-        self._evaluators = [one for one in callbacks if type(one).evaluate is not Callback.evaluate]
+        self._evaluators = [callback for callback in callbacks if type(callback).evaluate is not Callback.evaluate]
         self._paused_fraction = 1.0
         self._folder_lock = ExitStack()
         self._task, self._polls = TaskInfo("", 0, 0), Polls()
@@ -121,22 +123,22 @@ class RunJournal(Silent):
 
     def _create_callbacks(self) -> list[Callback]:
         recorder, leader_only = [self._recorder] if self._recorder else [], self._make_leader_callbacks()
-        self._own_callbacks = [*recorder, *leader_only]
+        self._local_callbacks = [*recorder, *leader_only]
         return [*recorder, *self._shared_callbacks, *leader_only]
 
     @property
     def model(self) -> dict[str, Tensor]:
-        """The model's tensors from the checkpoint; empty in a new run."""
+        """The model tensors of the restored checkpoint, or {} in a new run."""
         return self._checkpoints.restored.model if self._checkpoints.restored else {}
 
     @contextmanager
     def evaluating(self, evaluator: Callback | None, paused_fraction: float) -> Iterator[None]:
-        """Evaluate each epoch with `evaluator` first, for the duration of the block. All ranks must do the same.
+        """Run `evaluator` after each epoch within the block, before other evaluators. All ranks must enter the block.
 
         Args:
-            evaluator: Its `evaluate` method is called on the leader.
-            paused_fraction: The fraction of the workers that wait during an evaluation. That fraction of its time is
-                not counted as training time.
+            evaluator: Callback whose `evaluate` method is called on the leader.
+            paused_fraction: Fraction of the workers that wait during an evaluation. That fraction of the evaluation
+                time is not counted as training time.
         """
         others, self._paused_fraction = self._evaluators, paused_fraction
         self._evaluators = [evaluator, *others] if evaluator else others
@@ -175,7 +177,7 @@ class RunJournal(Silent):
             callback.on_step(self._running["task"], step)
 
     def meet(self, comm: Communicator) -> None:
-        """Gather each rank's throughput since the last epoch, if it is collected."""
+        """Gather each rank's throughput since the last epoch on rank 0, if throughput collection is enabled."""
         if not self._time_spent:
             return
         now, before = self._time_spent(), self._spent_before
@@ -223,13 +225,13 @@ class RunJournal(Silent):
             epoch = evaluator.evaluate(epoch)
             self._began += self._paused_fraction * (time.monotonic() - began)
             if not isinstance(epoch, Epoch):
-                raise UsageError(f"{type(evaluator).__name__}.evaluate returned {epoch!r}. Return the Epoch.")
+                raise UsageError(f"{type(evaluator).__name__}.evaluate returned {epoch!r}. It must return an Epoch.")
         epoch = replace(epoch, metrics={name: _finite_or_none(value) for name, value in epoch.metrics.items()})
         stoppers = []
         for callback in self._callbacks:
-            answer = callback.on_epoch(epoch)
-            # A number does not count: it is what a lambda that writes to a file returns.
-            if isinstance(answer, bool | np.bool_ | Tensor) and answer:
+            result = callback.on_epoch(epoch)
+            # Ignore numbers, because a lambda that writes to a file returns one.
+            if isinstance(result, bool | np.bool_ | Tensor) and result:
                 stoppers.append(callback)
                 epoch = replace(epoch, last=True)
         if stoppers:
@@ -238,7 +240,7 @@ class RunJournal(Silent):
 
     def on_traffic(self, traffic: dict[str, Any]) -> None:
         if "traffic" in self._running and not traffic["examples"]["computed"]:
-            return  # the task had ended before the run was resumed, and its traffic was recorded then
+            return  # The task had ended before the run was resumed, and its traffic was recorded then.
         self._running["traffic"] = traffic
         for callback in self._callbacks:
             callback.on_traffic(self._running["task"], traffic)
@@ -254,8 +256,8 @@ class RunJournal(Silent):
         self.finished[-1]["kept_epoch"] = epoch + 1
 
     def close(self) -> None:
-        """End the callbacks that this journal has created. The shared ones may outlive a failed rank."""
-        end_callbacks(self._own_callbacks)
+        """Call `on_train_end` on the callbacks that this journal created. Shared callbacks may outlive its rank."""
+        end_callbacks(self._local_callbacks)
 
     def checkpoint_due(self) -> bool:
         return self._leads and self._checkpoints.is_due()
@@ -264,14 +266,14 @@ class RunJournal(Silent):
         return self._stop.signal_number
 
     def poll_requests(self, comm: Communicator) -> tuple[int, bool]:
-        # Never in virtual time, where waiting for the other ranks would count.
+        # Do not poll in a simulation, where waiting for the other ranks would add to the virtual time.
         if self._checkpoints.folder is None or self._clock or not self._polls.is_due():
             return 0, False
         requests = torch.tensor([self.stop_signal(), self.checkpoint_due(), self._polls.long, -self._polls.proposal()])
         self._reduce_requests(requests, comm)
-        signal_number, due, long, interval = requests.tolist()
+        signal_number, due, interruptible, interval = requests.tolist()
         self._polls.interval = -interval
-        return (signal_number, bool(due)) if long else (0, False)
+        return (signal_number, bool(due)) if interruptible else (0, False)
 
     def _reduce_requests(self, requests: Tensor, comm: Communicator) -> None:
         offstage(comm).allreduce(requests, "max")
@@ -304,13 +306,13 @@ class RunJournal(Silent):
             return
         self._leads = True
         if folder := self._checkpoints.folder:
-            with suppress(UsageError):  # if all ranks are in one process, it holds the lock already
+            with suppress(UsageError):  # If all ranks share one process, it already holds the lock.
                 self._folder_lock.enter_context(folder.lock())
             if self._leader_recorder:
                 self._recorder = Recorder.from_state(folder.steps, self._leader_recorder)
                 self._checkpoints.continue_after_newest()
         self._callbacks = self._create_callbacks()
-        logger.info("the rank that showed this has died, and another one goes on in its place")
+        logger.info("The rank that reported progress has failed. Another rank has taken over.")
         if self._running:
             task = replace(
                 self._task, name=self._running["task"], completed_epochs=self._running["epochs"], completed_steps=0

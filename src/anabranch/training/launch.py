@@ -1,4 +1,4 @@
-"""Starting, restarting and ending the processes of a run that is described by command-line arguments."""
+"""Process management for command-line runs: launching, restarting and shutting down the ranks."""
 
 import sys
 from collections import Counter
@@ -43,20 +43,27 @@ from anabranch.utils.status import printing_status
 
 
 def make_launcher(config: Config) -> Callable[[Sequence[str]], int] | None:
-    """Return a function that starts the ranks with given arguments, or None if no processes need to be started."""
+    """Return a function that launches the run's processes with given arguments, or None if none need launching."""
     count = config.layout.processes
-    carried = count < config.layout.ranks
+    multiplexed = count < config.layout.ranks
     if config.parallel.world == "mpi" and not started_ranks() and joinable_ranks() < count:
-        serving, each = config.layout.servers, config.layout.span
-        first = config.layout.ranks - config.parallel.data_servers
+        server_count, ranks_per_worker = config.layout.servers, config.layout.span
+        first_data_server = config.layout.ranks - config.parallel.data_servers
 
-        def naming(rank: int) -> str:
-            if carried:
+        def describe_rank(rank: int) -> str:
+            if multiplexed:
                 return f"process {rank}"
-            return named([rank], each, serving) if rank < first else f"rank {rank}, a data server,"
+            return (
+                named([rank], ranks_per_worker, server_count)
+                if rank < first_data_server
+                else f"rank {rank} (a data server)"
+            )
 
         return partial(
-            run_mpirun, count, surviving=config.parallel.survive or (serving > 0 and not carried), naming=naming
+            run_mpirun,
+            count,
+            surviving=config.parallel.survive or (server_count > 0 and not multiplexed),
+            naming=describe_rank,
         )
     if config.parallel.world == "torch" and max(1, torch_ranks()) < count:
         return partial(run_local, count)
@@ -64,88 +71,92 @@ def make_launcher(config: Config) -> Callable[[Sequence[str]], int] | None:
 
 
 def warn_of_unused_processes() -> None:
-    """Explain how to use the processes that a scheduler has provided."""
+    """Warn if Slurm or another launcher provided processes that this run does not use, and explain how to use them."""
     if tasks := idle_tasks():
         notice(
-            f"this job has {tasks} tasks, and one process trains: to use all, run  srun --mpi=pmix anabranch train …"
+            f"This Slurm job has {tasks} tasks, but only one process is training. To use all of them, run: "
+            "srun --mpi=pmix anabranch train …"
         )
     elif ranks := announced_ranks():
-        notice(f"each of {ranks} processes trains alone: to join them, run  torchrun -m anabranch train …")
+        notice(
+            f"Each of the {ranks} processes is training separately. To train together, run: "
+            "torchrun -m anabranch train …"
+        )
 
 
 def run_with_restarts(
-    start: Callable[[Sequence[str]], int], words: Sequence[str], most: int, resumed: str | None = None
+    start: Callable[[Sequence[str]], int], arguments: Sequence[str], max_restarts: int, resumed: str | None = None
 ) -> int:
-    """Return `start(words)`, and resume the run at most `most` times if it loses a process.
+    """Launch a run and return its exit code, restarting it up to `max_restarts` times if a process fails.
+
+    `RunLost` is re-raised when the restarts are used up, or when the same process fails three times without a new
+    checkpoint in between.
 
     Args:
-        start: starts the ranks, by the words of a command.
-        words: of the first.
-        most: restarts.
-        resumed: the folder of the run that these words go on with, if they do.
-
-    Raises:
-        RunLost: once more, or always the same before the next checkpoint.
+        start: Function that launches the ranks with given command-line arguments.
+        arguments: Command-line arguments of the first launch.
+        max_restarts: Maximum number of restarts.
+        resumed: Run directory that `arguments` resume, or None for a new run.
     """
     failures = Counter[object]()
-    for number in range(1, most + 1):
+    for number in range(1, max_restarts + 1):
         try:
-            return start(words)
+            return start(arguments)
         except RunLost as lost:
             folder = resumed or lost.folder
-            saved = folder is not None and list_checkpoints(RunDirectory(Path(folder)).checkpoints)
-            failures[how := (lost.lost, saved[-1] if saved else None)] += 1
-            if failures[how] > 2:
-                print(
-                    f"anabranch: {lost.lost} is lost a third time at the same place: no more restarts", file=sys.stderr
-                )
+            checkpoints = folder is not None and list_checkpoints(RunDirectory(Path(folder)).checkpoints)
+            failures[failure := (lost.lost, checkpoints[-1] if checkpoints else None)] += 1
+            if failures[failure] > 2:
+                print(f"anabranch: {lost.lost} failed 3 times since the last checkpoint. Giving up.", file=sys.stderr)
                 raise
-            begin = "from the last checkpoint" if saved else "from the beginning"
-            print(f"anabranch: {lost.lost} is lost: restart {number} of {most}, {begin}", file=sys.stderr)
+            origin = "from the last checkpoint" if checkpoints else "from the beginning"
+            print(f"anabranch: {lost.lost} failed. Restart {number} of {max_restarts}, {origin}.", file=sys.stderr)
             if lost.folder is not None and resumed is None:
-                # All options are in the folder. Where a run was resumed the command alone may have them, its world too.
-                words = ["train", "--resume", lost.folder]
-    return start(words)
+                # The run directory holds all options. A resumed run keeps its arguments instead, because they may
+                # override stored options such as the backend.
+                arguments = ["train", "--resume", lost.folder]
+    return start(arguments)
 
 
-def check_restarts(most: int, *, starting: bool) -> None:
-    """Refuse to restart what this command has not started.
-
-    Args:
-        most: restarts that were asked for.
-        starting: whether it starts ranks.
-    """
-    if most < 0:
-        raise UsageError(f"a run cannot be restarted {most} times: use --max-restarts 0 or more.")
-    if most and not starting and not launched():
+def check_restarts(max_restarts: int, *, starting: bool) -> None:
+    """Validate `--max-restarts`, which requires that this command launches the ranks itself (`starting`)."""
+    if max_restarts < 0:
+        raise UsageError(f"--max-restarts must be at least 0, got {max_restarts}.")
+    if max_restarts and not starting and not launched():
         raise UsageError(
-            "--max-restarts is for ranks that this command starts, as with --workers 4 --world mpi, and here it starts "
-            "none: leave it out; a run that was killed goes on with --resume."
+            "--max-restarts applies only when this command launches the processes, as with --workers 4 --backend mpi. "
+            "Remove it, and use --resume to continue a run that was killed."
         )
 
 
 def find_run_to_resume(options: TrainArguments) -> str | None:
-    """Return the folder of a run that resumes although `--resume` does not name it."""
+    """Return the `--out` directory if its run should resume automatically, by `--auto-resume` or a job restart."""
     out = options.run.out
     if options.overwrite and (options.auto_resume or options.resume):
-        raise UsageError("--overwrite begins a run anew, and does not go with resuming it: leave one out.")
+        raise UsageError("--overwrite cannot be combined with --resume or --auto-resume. Remove one of them.")
     if out is None and options.resume is None and (options.auto_resume or options.overwrite):
-        raise UsageError("--auto-resume and --overwrite are about the run's folder: give --out, too.")
-    again = restarted() if options.overwrite else options.auto_resume or may_be_restarted()
-    return out if again and out and options.resume is None and RunDirectory(Path(out)).config.is_file() else None
+        raise UsageError("--auto-resume and --overwrite need a run directory. Specify one with --out.")
+    should_resume = restarted() if options.overwrite else options.auto_resume or may_be_restarted()
+    return (
+        out if should_resume and out and options.resume is None and RunDirectory(Path(out)).config.is_file() else None
+    )
 
 
 def use_current_processes(config: Config, arguments: Sequence[str]) -> Config:
-    """Make a resumed run use the processes that are present or requested now, not those that it began on."""
-    said, started = (
-        {word.partition("=")[0] for word in standardize_arguments(arguments)},
-        started_ranks() or torch_ranks(),
-    )
-    alone = config.parallel.world not in PROCESSES
-    if "--processes" not in said and (started or alone):
+    """Return the config of a resumed run, adapted to the processes that are available or requested now."""
+    flags = {argument.partition("=")[0] for argument in standardize_arguments(arguments)}
+    started = started_ranks() or torch_ranks()
+    single_process = config.parallel.world not in PROCESSES
+    if "--processes" not in flags and (started or single_process):
         config = config.changed(processes=None)
-    moved = started or ("--processes" in said and (alone or config.parallel.processes == 1 or not has_mpirun()))
-    return config.changed(world="auto") if moved and "--backend" not in said and config.layout.ranks > 1 else config
+    reselect_backend = started or (
+        "--processes" in flags and (single_process or config.parallel.processes == 1 or not has_mpirun())
+    )
+    return (
+        config.changed(world="auto")
+        if reselect_backend and "--backend" not in flags and config.layout.ranks > 1
+        else config
+    )
 
 
 def train_in_this_process(
@@ -160,12 +171,12 @@ def train_in_this_process(
     """Train the ranks of this process, after joining the other processes if there are any.
 
     Args:
-        config: The settings, with the backend decided.
-        report: Logs the results, given the run directory and the summary. It is called on one rank.
-        resume: Whether to resume the run in `config`'s directory.
-        overwrite: Whether to replace a run that is already there.
+        config: Run configuration, with the backend already resolved.
+        report: Function that logs the results, given the run directory and the summary. It is called on one rank.
+        resume: Whether to resume the run in the output directory.
+        overwrite: Whether to replace an existing run in the output directory.
         test_each_epoch: Whether to measure the test error after each epoch, if no other rank has to wait for it.
-        agree: Makes settings that each process has chosen by itself the same on all. Collective.
+        agree: Collective function that makes the settings that each process chose locally identical on all.
     """
     world = config.parallel.world
     comm = processes(world).join(config.layout.processes) if world in PROCESSES else None
@@ -176,16 +187,16 @@ def train_in_this_process(
         comm,
         partial(load_and_resolve, cores=own_cores(comm), resume=resume),
         partial(open_run_directory, resume=resume, overwrite=overwrite),
-        AnabranchError,  # any other exception aborts all ranks, with its location
+        AnabranchError,  # Any other exception aborts all ranks and reports its location.
     )
 
-    def report_on(display: Display, summary: dict[str, Any]) -> None:
+    def show_report(display: Display, summary: dict[str, Any]) -> None:
         with printing_status(display.say):
             report(folder, summary)
 
     if resume and (finished := folder.read_summary()):
         if is_leader:
-            report_on(display, finished)
+            show_report(display, finished)
         return
     test_each_epoch = test_each_epoch and comm is None and run.model.layered and run.span == 1
     try:
@@ -193,57 +204,61 @@ def train_in_this_process(
             summary = Trainer(run, make_backend(comm), folder, display, test_each_epoch=test_each_epoch).train()
     except Interrupted as error:
         if comm:
-            error.agreed = not comm.failed()  # MPI_Finalize would wait for failed ranks
+            error.agreed = not comm.failed()  # MPI_Finalize would wait for failed ranks.
         raise
     if comm and survives_failures(run.config, comm):
-        by_first(comm, lambda: report_on(make_display(), folder.read_summary() or {}))
+        by_first(comm, lambda: show_report(make_display(), folder.read_summary() or {}))
         Report(0).tell()
-        processes("mpi").leave()  # exits without MPI_Finalize, which would wait for failed ranks
+        processes("mpi").leave()  # Exit without MPI_Finalize, which would wait for failed ranks.
     if summary:
-        report_on(display, summary)
+        show_report(display, summary)
     if comm and run.servers and comm.size == run.ranks:
         leave_without_failed_ranks(comm, run)
 
 
 def load_and_resolve(config: Config, cores: int, *, resume: bool) -> ResolvedRun:
-    """Load the data and resolve the run. A resumed run must have the data that it began with."""
+    """Load the dataset and resolve the run's settings. When resuming, check that data and workers are unchanged."""
     folder = RunDirectory(Path(config.run.out or ""))
     if resume:
         check_same_workers(folder, config)
         check_data_exists(config)
     dataset = load_data(config, folder.read_data_note() if resume else None)
-    if resume:  # before the model is found not to fit them
+    if resume:  # Report changed data before `resolve` blames the model for the mismatch.
         check_noted(dataset, folder)
     return resolve(config, dataset, cores)
 
 
 @contextmanager
 def adding_resume_command(folder: RunDirectory) -> Iterator[None]:
-    """Add the command that resumes the run to the message of an interruption, or of a rank's death."""
+    """Append the resume command to the error message if the block is interrupted or a rank fails."""
     try:
         yield
     except PeerLost as lost:
-        saved = list_checkpoints(folder.checkpoints)
-        last = f"the last checkpoint is {saved[-1]}" if saved else "there is no checkpoint yet, so that it begins anew"
-        sentence = (
-            f"{lost.who} is lost, without which the others cannot go on: start "
-            f"again with  anabranch train --resume {quoted(folder.path)}  ({last})."
+        checkpoints = list_checkpoints(folder.checkpoints)
+        checkpoint_status = (
+            f"The last checkpoint is {checkpoints[-1]}"
+            if checkpoints
+            else "There is no checkpoint yet, so it will start over"
         )
-        error = RunLost(lost.who, sentence, str(folder.path))
+        message = (
+            f"The run stopped because {lost.who} failed. {checkpoint_status}. "
+            f"Resume with: anabranch train --resume {quoted(folder.path)}"
+        )
+        error = RunLost(lost.who, message, str(folder.path))
         error.of_rank = min(lost.ranks, default=None)
         raise error from lost
     except Interrupted as error:
-        where = str(error).rstrip(".")
+        reason = str(error).rstrip(".")
         raise Interrupted(
-            error.exit_code - 128, f"{where}: go on with  anabranch train --resume {quoted(folder.path)}"
+            error.exit_code - 128, f"{reason}. Resume with: anabranch train --resume {quoted(folder.path)}"
         ) from error
 
 
 def leave_without_failed_ranks(comm: Communicator, run: ResolvedRun) -> None:
-    """Report success although a worker has failed, and skip `MPI_Finalize`, which would wait for it."""
-    alive = living(run, comm, run.serving)
-    if alive.rank == 0:
-        Report(0).tell()  # whatever mpirun says of ranks that died
-    alive.barrier()  # what the first that leaves does to the others is mpirun's affair
+    """Report success to the launcher. If a rank has failed, exit without `MPI_Finalize`, which would wait for it."""
+    survivors = living(run, comm, run.serving)
+    if survivors.rank == 0:
+        Report(0).tell()  # This overrides the exit code that mpirun returns when ranks have died.
+    survivors.barrier()  # mpirun may kill the other ranks as soon as one exits.
     if comm.failed():
         processes(run.config.parallel.world).leave()

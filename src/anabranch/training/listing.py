@@ -1,4 +1,8 @@
-"""Finds the runs and experiments below a folder, whichever release wrote them and however damaged. Imports no torch."""
+"""Listing and cleanup of the runs and experiments below a directory.
+
+Runs from any release, and damaged ones, are handled. Cleanup deletes files one by one, and only files that a run wrote.
+This module does not import torch.
+"""
 
 import os
 import time
@@ -20,14 +24,14 @@ READ_ERRORS = (CheckpointError, OSError, ValueError, LookupError, TypeError, Att
 
 @dataclass(frozen=True)
 class Entry:
-    """One line of the listing: a run, or a sweep, comparison or reproduction with all its runs.
+    """One row of `anabranch runs`: a single run, or a sweep, comparison or reproduction with all its runs.
 
     Attributes:
-        path: its folder.
-        state: whether it has finished.
-        description: data, model, and strategy with workers, as far as they are known.
-        result: its final metric, formatted.
-        seconds: training time, if it has finished.
+        path: Directory of the run or experiment.
+        state: Whether it is finished, stopped, running or damaged.
+        description: Dataset, model, and strategy with worker count, as far as they are known.
+        result: Final metric, formatted for display.
+        seconds: Training time, if it has finished.
     """
 
     path: Path
@@ -64,7 +68,7 @@ def find_member_runs(experiment: Path) -> list[RunDirectory]:
 
 
 def describe_run(run: RunDirectory) -> Entry:
-    """Return the entry of one run. Damaged files give the state "damaged", not an exception."""
+    """Return the listing entry of one run. If its files are unreadable, the entry has the state "damaged"."""
     running = run.is_locked()
     description: tuple[str, ...] = ()
     try:
@@ -103,9 +107,9 @@ def _describe_config(config: dict[str, Any], workers: int) -> tuple[str, ...]:
 
 
 def format_result(summary: dict[str, Any]) -> str:
-    """Format a run's error, R² or log-likelihood for a narrow column."""
+    """Format a run's test error, R² or log-likelihood for a narrow table column."""
     if summary["test_error"] is not None:
-        return f"{100 * summary['test_error']:.2f} %"
+        return f"{100 * summary['test_error']:.2f}%"
     r2 = (summary.get("regression") or {}).get("r2")
     if r2 is None:
         return _format_likelihood(summary.get("likelihood") or {})
@@ -121,7 +125,7 @@ def _format_likelihood(estimate: dict[str, Any]) -> str:
 
 
 def stat_existing(paths: Iterable[Path]) -> Iterator[os.stat_result]:
-    """Yield the status of the paths that still exist: a running job replaces its checkpoints."""
+    """Yield the `lstat` result of each path that still exists. A running job may delete checkpoints at any time."""
     for path in paths:
         with suppress(OSError):
             yield path.lstat()
@@ -133,21 +137,24 @@ def files_in(folder: Path) -> list[Path]:
 
 
 def get_start_time(path: Path) -> float:
-    """Return when a run or experiment was started, in seconds since 1970."""
+    """Return the start time of the run or experiment at `path`, as a Unix timestamp."""
     run = RunDirectory(path)
     written_first = (run.config, run.environment, path / "terms.json", path / "cells", path)
     return min((stat.st_mtime for stat in stat_existing(written_first)), default=0.0)
 
 
-# Deletes the files that runs no longer need, one by one and only if a run wrote them. Imports no torch.
-
-
-QUIET_MINUTES = 10  # a run holds no lock while its ranks start, and another node's lock may not be seen here
+QUIET_MINUTES = 10  # A run holds no lock while its ranks start, and another node's lock may not be visible here.
 
 
 @dataclass(frozen=True)
 class Waste:
-    """The deletable `files` of a `run`: all that it wrote if it is `dead`, and otherwise its checkpoints."""
+    """The files of one run that can be deleted.
+
+    Attributes:
+        run: Run directory.
+        files: Files to delete: everything that the run wrote if it is `dead`, otherwise its unneeded checkpoints.
+        dead: Whether the run stopped before it saved a checkpoint or a model.
+    """
 
     run: Path
     files: tuple[Path, ...]
@@ -155,7 +162,10 @@ class Waste:
 
 
 def find_waste(entry: Entry) -> list[Waste]:
-    """Return the deletable files. An experiment keeps its unfinished runs: a diverged run is one of its results."""
+    """Return the deletable files of each run in `entry`.
+
+    An experiment keeps its unfinished runs, because a diverged run is one of its results.
+    """
     if entry.state in ("running", "damaged"):
         return []
     if (run := RunDirectory(entry.path)).is_run():
@@ -165,7 +175,10 @@ def find_waste(entry: Entry) -> list[Waste]:
 
 
 def delete(waste: Waste) -> bool:
-    """Delete the files and the folders that become empty. Return False, deleting nothing, if the run has changed."""
+    """Delete a run's unneeded files and any emptied directories, and return True.
+
+    If the run has changed since the files were listed, delete nothing and return False.
+    """
     run = RunDirectory(waste.run)
     with run.try_shared_lock():
         if _find_run_waste(run) != waste:
@@ -175,11 +188,11 @@ def delete(waste: Waste) -> bool:
                 path.unlink(missing_ok=True)
             except OSError as error:
                 raise StorageError(
-                    f"cannot delete {path}: {error.strerror}; change its folder's permissions."
+                    f"Cannot delete {path}: {error.strerror}. Check the permissions of its directory."
                 ) from error
     folders = {folder for path in waste.files for folder in path.parents if folder.is_relative_to(waste.run)}
     for folder in sorted(folders, reverse=True):
-        with suppress(OSError):  # the folder holds other files
+        with suppress(OSError):  # The directory still holds other files.
             folder.rmdir()
     return True
 
@@ -189,12 +202,12 @@ def _find_run_waste(run: RunDirectory) -> Waste | None:
     with suppress(*READ_ERRORS):
         trained = run.model.exists()
         if state == "finished" and trained:
-            # `fit(resume=True)` takes a finished run's weights from its last checkpoint, and would train again.
+            # `fit(resume=True)` loads a finished run's weights from its last checkpoint, and would retrain without it.
             needed = list_checkpoints(run.checkpoints)[-1:] if _uses_python_objects(run) else []
             deletable = tuple(path for path in files if run.is_checkpoint_file(path) and path.parent not in needed)
             return Waste(run.path, deletable) if deletable else None
-        # A damaged checkpoint, or a user's copy of one, protects the run too.
-        if state == "stopped" and not any(run.checkpoints.glob("[0-9]*")) and not trained and _is_quiet(run, files):
+        # Any checkpoint, even a damaged one or a user's copy, protects the run from deletion.
+        if state == "stopped" and not any(run.checkpoints.glob("[0-9]*")) and not trained and _is_inactive(run, files):
             deletable = tuple(path for path in files if run.is_startup_file(path) or run.is_checkpoint_file(path))
             return Waste(run.path, deletable, dead=True)
     return None
@@ -205,6 +218,6 @@ def _uses_python_objects(run: RunDirectory) -> bool:
     return any(str(value).startswith("python:") for table in tables for value in table.values())
 
 
-def _is_quiet(run: RunDirectory, files: Iterable[Path]) -> bool:
+def _is_inactive(run: RunDirectory, files: Iterable[Path]) -> bool:
     with run.try_shared_lock() as acquired:
         return bool(acquired) and all(time.time() - stat.st_mtime > 60 * QUIET_MINUTES for stat in stat_existing(files))

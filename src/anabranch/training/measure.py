@@ -1,25 +1,26 @@
-"""What a comparison judges runs by, and how that is said. No torch: pages need it, too."""
+"""The metrics by which comparisons rank runs, and their formatting. HTML reports use this, so it avoids torch."""
 
 from dataclasses import dataclass
 
 
 @dataclass(frozen=True)
 class Measure:
-    """A figure of held-out examples. Comparisons reckon with it as an error, of which less is better.
+    """A metric on held-out examples. Comparisons convert it to an error, for which lower is better.
 
     Attributes:
-        key: its name in `comparison.json`.
-        recorded: its name in the record of an epoch.
-        name: in a sentence.
-        unit: in which it is shown.
-        amount: what follows a number that stands without the name.
-        phase: in which epochs it is found.
-        sign: the error is the recorded figure times this.
-        scale: what is shown is the recorded figure times this.
-        worst: the error of a run that diverged.
-        slack: how much worse than one process a target is, as a part of its error.
-        proportion: it is a part of the examples: never negative, and as coarse as they are few.
-        raced: places go by the time to a target, and not by the end alone.
+        key: Key in `comparison.json`.
+        recorded: Key in an epoch's line of `steps.jsonl`.
+        name: Name to use in a sentence.
+        unit: Unit in which values are displayed.
+        amount: Text that follows a number when the metric is not named otherwise.
+        phase: Text that follows "epoch" in an axis label, and names the training phase that measures the metric.
+        sign: Factor, 1 or -1, that converts the recorded value to the error.
+        scale: Factor that converts the recorded value to the displayed value.
+        worst: Error assigned to a run that diverged.
+        slack: Fraction by which the default target error exceeds the error of a single process.
+        proportion: Whether the metric is a fraction of the examples. It is then never negative, and its resolution
+            depends on their number.
+        raced: Whether runs are ranked by their time to reach a target, rather than only by their final value.
     """
 
     key: str
@@ -37,19 +38,19 @@ class Measure:
 
     @property
     def label(self) -> str:
-        """Of an axis or a column."""
-        return f"{self.name}, {self.unit}"
+        """The label for a chart axis or a table column, such as "error (%)"."""
+        return f"{self.name} ({self.unit})"
 
     def shown(self, error: float) -> float:
-        """In the unit."""
+        """Convert an error to the value that is displayed, in this metric's unit."""
         return self.sign * self.scale * error
 
     def text(self, error: float) -> str:
-        """Such as '3.10 %' or '-21.50 nats'."""
-        return f"{self.shown(error):.2f} {self.unit}"
+        """Format an error with its unit, such as '3.10%' or '-21.50 nats'."""
+        return f"{self.shown(error):.2f}{'' if self.unit == '%' else ' '}{self.unit}"
 
     def stored(self, error: float) -> float | None:
-        """As it was recorded; None for infinity, which JSON has not."""
+        """Convert an error back to the recorded value. Return None for infinity, which JSON cannot represent."""
         return None if error == float("inf") else self.sign * error
 
 
@@ -58,8 +59,8 @@ ERROR = Measure(
     recorded="test_error",
     name="error",
     unit="%",
-    amount="% wrong",
-    phase="with labels",
+    amount="% error",
+    phase="of supervised training",
     sign=1,
     scale=100,
     worst=1.0,
@@ -79,13 +80,16 @@ LIKELIHOOD = Measure(
     worst=float("inf"),
     slack=0.01,
     proportion=False,
-    raced=False,  # only the last estimate of a run is checked
+    raced=False,  # Only the last estimate of a run is checked for reliability.
 )
 
 DOUBT = "?"
-"""After an estimate that may not be quoted."""
+"""Marker that follows an unreliable log-likelihood estimate."""
 
 
 def measure_of(finetuning: int | None) -> Measure:
-    """Of runs with so many epochs of fine-tuning; None where the model is no DBN."""
+    """Return the metric for comparing runs: log-likelihood for a DBN without fine-tuning, otherwise the test error.
+
+    `finetuning` is the number of fine-tuning epochs, or None if the model is not a DBN.
+    """
     return LIKELIHOOD if finetuning == 0 else ERROR

@@ -1,4 +1,4 @@
-"""Whether a module of the user's own can be trained on the data: it looks at a few examples, and forgets them."""
+"""Checks that a user-defined module can be trained on a dataset, using trial passes that leave the module unchanged."""
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -23,7 +23,7 @@ from anabranch.types import Batch
 from anabranch.utils.imports import raised
 from anabranch.utils.notices import notice
 
-_OF_CLASSES = (nn.CrossEntropyLoss, nn.NLLLoss, nn.MultiMarginLoss)
+_CLASSIFICATION_LOSSES = (nn.CrossEntropyLoss, nn.NLLLoss, nn.MultiMarginLoss)
 
 
 def try_out(
@@ -35,51 +35,61 @@ def try_out(
     original: nn.Module | None = None,
     sharing: str | None = None,
 ) -> bool:
-    """Let `module` look at a few examples; whether its outputs are logits of classes, of which some may not occur.
+    """Validate a user's module and loss with a trial forward pass, and return whether the module is a classifier.
 
-    Without a `loss` they must be: it is cross-entropy. `original` is what `module` was copied from, if it was;
-    `sharing` the option that gives each rank a part of it alone, if one does.
+    A classifier outputs one logit per class, and may have extra outputs for classes that do not occur in the data.
+
+    Args:
+        name: Name of the module in error messages.
+        module: Module to check.
+        dataset: Dataset that provides the trial batch.
+        numerics: Training device and dtype.
+        loss: Custom loss. If None, the outputs must suit the built-in loss: logits, or one value per regression target.
+        original: Module that `module` was copied from, if any.
+        sharing: Name of the option that shards the module across ranks, if one is in use.
     """
-    _check_place(name, module, numerics.device)
+    _check_device(name, module, numerics.device)
     _check_state(name, module)
-    flat_parameters(module)  # refuses parameters of several kinds, or none
+    flat_parameters(module)  # This rejects a module with mixed parameter types or no parameters.
     if dataset.train.labels is None:
         raise UsageError(
-            f"{name} learns from labels, but {dataset.name} has none: give labels, or use {flag('model')} dbn."
+            f"{name} needs labels, but {dataset.name} has none. Provide labeled data, or use {flag('model')} dbn."
         )
-    batch = moved(dataset.train.take(_telling(dataset.train.labels), numerics.weights), numerics.device)
+    batch = moved(dataset.train.take(_pick_trial_indices(dataset.train.labels), numerics.weights), numerics.device)
     try:
         output = output_of(module, batch, dataset.train.max_batch)
-    except Exception as error:  # a user's code may raise anything
-        raise raised(f"{name}, given {batch} of {dataset.name},", error) from error
+    except Exception as error:  # User code may raise anything.
+        raise raised(f"{name}, called on {batch} from {dataset.name},", error) from error
     shape = list(output.shape) if isinstance(output, Tensor) else type(output).__name__
     outputs = shape[1] if isinstance(shape, list) and len(shape) == 2 else 0
-    more = outputs > dataset.classes and (loss is None or _compares_classes(loss))
-    classifies = dataset.classes > 0 and (outputs == dataset.classes or more)
+    has_extra_logits = outputs > dataset.classes and (loss is None or _is_classification_loss(loss))
+    classifies = dataset.classes > 0 and (outputs == dataset.classes or has_extra_logits)
     if loss is not None:
-        with untouched(module):  # which the loss may call
+        with untouched(module):  # The loss may call the module.
             values = [_try_loss(loss, output, batch.y, f"{name}'s output {shape}") for _ in range(2)]
-        _check_trained(name, values, module, original, sharing)
+        _check_loss_parameters(name, values, module, original, sharing)
     elif dataset.targets:
         if outputs != dataset.outputs:
-            raise UsageError(f"{name} gives {shape}, but {dataset.name} has {dataset.predicted}: give each an output.")
+            raise UsageError(
+                f"{name} returns {shape}, but {dataset.name} has {dataset.predicted}. Return one output per target."
+            )
     elif not dataset.classes:
-        raise UsageError(f"{dataset.name} has targets of a regression, and {name} no loss for them: give one.")
+        raise UsageError(f"{dataset.name} has regression targets, but no loss was specified for {name}. Pass a loss.")
     elif not classifies:
         raise UsageError(
-            f"{name} gives {shape} for a batch of {len(batch)}, but {dataset.name} needs logits "
-            f"[{len(batch)}, {dataset.classes}], one for each class."
+            f"{name} returns {shape} for a batch of {len(batch)}, but {dataset.name} needs logits of shape "
+            f"[{len(batch)}, {dataset.classes}]. Return one logit per class."
         )
     return classifies
 
 
 def for_trials(dataset: Dataset, batch_size: int | None) -> Dataset:
-    """Make the trial passes on `dataset`, which have two examples, respect a `batch_size` of one."""
+    """Return `dataset` limited to single-example batches if `batch_size` is 1. Trial passes otherwise use two."""
     return dataset.with_max_batch(1) if batch_size == 1 else dataset
 
 
 def as_taken(module: nn.Module, dataset: Dataset, numerics: Numerics) -> Dataset:
-    """`dataset` in the shape in which a module of the user's own takes its images: see `shape_taken`."""
+    """Return `dataset` with its images in the shape that the user's `module` accepts: flat rows or image tensors."""
     if dataset.shape is None or dataset.train.shape is not None:
         return dataset
     return dataset.in_shape(shape_taken(module, dataset.train, dataset.shape, numerics.weights))
@@ -88,22 +98,22 @@ def as_taken(module: nn.Module, dataset: Dataset, numerics: Numerics) -> Dataset
 def shape_taken(
     module: nn.Module, examples: Examples, shape: tuple[int, ...] | None, dtype: torch.dtype
 ) -> tuple[int, ...] | None:
-    """`shape`, (channels, height, width), if `module` takes images only so; None where it takes them as rows.
+    """Return the example shape that `module` accepts, such as (channels, height, width), or None for flat rows.
 
-    What takes neither gets rows: whoever uses them will see what is wrong.
+    Flat rows are preferred. They are also the fallback if no shape works, so that a later pass reports the error.
     """
     for candidate in candidate_shapes(shape, ids=examples.ids is not None):
-        with suppress(Exception):  # a user's code may raise anything
+        with suppress(Exception):  # User code may raise anything.
             output_of(module, replace(examples, shape=candidate).take(trial_rows(examples), dtype), examples.max_batch)
             return candidate
     return None
 
 
 def candidate_shapes(shape: tuple[int, ...] | None, *, ids: bool) -> list[tuple[int, ...] | None]:
-    """List the shapes in which a module may take an example of `shape`, the preferred one first. None is a row."""
+    """Return the input shapes to try for examples of `shape`, in order of preference. None means a flat row."""
     if shape is None:
         return [None]
-    # Readers add a channel to every matrix, as to a grey image.
+    # Data readers add a channel dimension to every matrix, as if it were a grayscale image.
     return [None, shape[1:], shape] if ids and shape[:1] == (1,) else [None, shape]
 
 
@@ -113,15 +123,16 @@ def trial_rows(examples: Examples) -> Tensor:
 
 
 def try_alone(name: str, module: nn.Module, dataset: Dataset, remedy: str) -> None:
-    """Let `module` look at a single example as in training: batch normalization, for one, cannot."""
+    """Raise `UsageError` if `module` cannot train on a batch of one example, as with batch normalization."""
     batch = dataset.train.take(torch.arange(1), next(module.parameters()).dtype)
     try:
         with untouched(module):
             output_of(module if module.training else module.train(), batch)
-    except Exception as error:  # a user's code may raise anything
+    except Exception as error:  # User code may raise anything.
         reason = (str(error).strip().splitlines() or [type(error).__name__])[0]
         raise UsageError(
-            f"some batches would be of one example, with which {name} cannot be trained ({reason}): {remedy}."
+            f"Some batches would have only one example, which {name} cannot train on ({reason}). To avoid this, "
+            f"{remedy}."
         ) from error
 
 
@@ -131,13 +142,13 @@ def output_of(
     """Compute a copy of the output of `module` for a trial batch, and leave the module unchanged.
 
     Args:
-        module: the user's module.
-        batch: one or two examples.
-        max_batch: the size of a training batch. If it is 1, the examples go through the module one by one.
-        forward: calls the module. Default: `Batch.through`.
+        module: The user's module.
+        batch: One or two examples.
+        max_batch: Training batch size. If it is 1, the examples are passed through the module one at a time.
+        forward: Function that calls the module on a batch. Default: `Batch.through`.
     """
     if max_batch == 1 and len(batch) > 1:
-        with suppress(Exception):  # `try_alone` reports a module that rejects single examples
+        with suppress(Exception):  # `check_single_example` reports a module that rejects single examples.
             outputs = [output_of(module, part, forward=forward) for part in batch.split(len(batch))]
             return tree_map(lambda *xs: torch.cat(xs) if isinstance(xs[0], Tensor) and xs[0].ndim else xs[0], *outputs)
     device = next((p.device for p in module.parameters()), batch.x.device)
@@ -148,96 +159,100 @@ def output_of(
 
 @contextmanager
 def untouched(module: nn.Module) -> Iterator[None]:
-    """While it lasts `module` is only tried: its tensors, its modes and the state of random numbers forget it."""
+    """Restore the tensors and train/eval modes of `module`, and the RNG state, when the block exits."""
     with preserving(module), fixed_noise(module):
         yield
 
 
 def _check_state(name: str, module: nn.Module) -> None:
     if any(is_lazy(tensor) for tensor in (*module.parameters(), *module.buffers())):
-        raise UsageError(f"{name} has lazy layers, whose shapes are not known yet: let it see a batch first.")
-    state_tensors(module)  # rejects extra state that no checkpoint could hold
+        raise UsageError(f"{name} has uninitialized lazy layers. Run one batch through it before training.")
+    state_tensors(module)  # This rejects extra state that a checkpoint cannot store.
 
 
-def _check_place(name: str, module: nn.Module, device: torch.device) -> None:
+def _check_device(name: str, module: nn.Module, device: torch.device) -> None:
     tensors = [*module.parameters(), *module.buffers()]
-    elsewhere = next((t.device for t in tensors if t.device.type != device.type), None)
-    if elsewhere is not None:
-        there = f", or use {flag('device')} cuda" if elsewhere.type == "cuda" else ""
+    other_device = next((t.device for t in tensors if t.device.type != device.type), None)
+    if other_device is not None:
+        alternative = f", or use {flag('device')} cuda" if other_device.type == "cuda" else ""
         raise UsageError(
-            f"{name} is on {elsewhere}, but training here is on the {device.type.upper()}: give it "
-            f"model.{device.type}(){there}."
+            f"{name} is on {other_device}, but training uses the {device.type.upper()} device. Pass "
+            f"model.{device.type}(){alternative}."
         )
     if tensors and not any(p.requires_grad for p in module.parameters()):
-        raise UsageError(f"no parameter of {name} requires a gradient, so there is nothing to train: unfreeze some.")
+        raise UsageError(f"No parameter of {name} requires a gradient. Unfreeze at least one parameter to train it.")
 
 
-def _telling(labels: Tensor) -> Tensor:
-    """Two examples, if there are as many, one with the highest class, for which a network may have no output."""
+def _pick_trial_indices(labels: Tensor) -> Tensor:
+    """Return the indices of up to two trial examples. One has the highest label, which exposes a missing output."""
     if len(labels) < 2:
         return torch.arange(1)
     highest = 1 if labels.is_floating_point() else int(labels.long().reshape(len(labels), -1).amax(dim=1).argmax())
     return torch.tensor([0, max(highest, 1)])
 
 
-def _compares_classes(loss: Loss) -> bool:
-    """Whether its outputs are scores of classes, of which more may be known than occur."""
-    known = (F.cross_entropy, F.nll_loss, F.multi_margin_loss)
-    return getattr(loss, "func", loss) in known or isinstance(loss, _OF_CLASSES)
+def _is_classification_loss(loss: Loss) -> bool:
+    """Return whether `loss` is a torch classification loss, which accepts more logits than the data has classes."""
+    functions = (F.cross_entropy, F.nll_loss, F.multi_margin_loss)
+    return getattr(loss, "func", loss) in functions or isinstance(loss, _CLASSIFICATION_LOSSES)
 
 
-def _try_loss(loss: Loss, output: Any, targets: Tensor | None, what: str) -> Tensor:
-    assert targets is not None  # looked at before
+def _try_loss(loss: Loss, output: Any, targets: Tensor | None, output_description: str) -> Tensor:
+    assert targets is not None  # `check_user_module` has checked this.
     try:
         value: object = loss(output, targets)
-    except Exception as error:  # a user's code may raise anything
-        kind = str(targets.dtype).removeprefix("torch.")
-        raise raised(f"the loss, given {what} and targets {list(targets.shape)} of {kind},", error) from error
+    except Exception as error:  # User code may raise anything.
+        dtype_name = str(targets.dtype).removeprefix("torch.")
+        raise raised(
+            f"The loss, called on {output_description} and {dtype_name} targets {list(targets.shape)},", error
+        ) from error
     if not isinstance(value, Tensor) or value.numel() != 1:
-        found = f"a tensor {list(value.shape)}" if isinstance(value, Tensor) else f"a {type(value).__name__}"
-        raise UsageError(f"the loss gives {found}, not the mean over the batch as a scalar tensor: reduce it.")
+        returned = (
+            f"a tensor of shape {list(value.shape)}" if isinstance(value, Tensor) else f"a {type(value).__name__}"
+        )
+        raise UsageError(f"The loss returned {returned}. It must return the mean over the batch as a scalar tensor.")
     return value
 
 
-def _check_trained(
+def _check_loss_parameters(
     name: str, losses: list[Tensor], module: nn.Module, original: nn.Module | None, sharing: str | None
 ) -> None:
-    """Refuse a loss that would learn, but not with `module`.
+    """Raise or warn if the loss depends on parameters that training `module` would not update.
 
-    Its values are of one output, without a gradient. What only one of them depends on was made for it, such as inputs
-    with respect to which a loss differentiates.
+    `losses` are two evaluations of the loss on the same detached output. A leaf tensor that only one of them depends on
+    is a temporary, such as an input that the loss differentiates with respect to, and is ignored.
     """
-    found = [{id(leaf): leaf for leaf in _leaves(loss)} for loss in losses]
-    common, own = set.intersection(*map(set, found)), {id(p) for p in module.parameters()}
-    others = common - own
-    if sharing and common & (own | {id(p) for p in (original or module).parameters()}):
+    leaves = [{id(leaf): leaf for leaf in _find_leaves(loss)} for loss in losses]
+    common, module_ids = set.intersection(*map(set, leaves)), {id(p) for p in module.parameters()}
+    foreign_ids = common - module_ids
+    if sharing and common & (module_ids | {id(p) for p in (original or module).parameters()}):
         raise UsageError(
-            f"the loss names {name}, of which each rank has a part alone, and these parts would not learn from it: use "
-            f"{flag(sharing)} 1."
+            f"The loss uses the parameters of {name} directly, but each rank holds only a shard of them. The shards "
+            f"would not receive its gradient. Use {flag(sharing)} 1."
         )
-    if original is not None and others & {id(p) for p in original.parameters()}:
+    if original is not None and foreign_ids & {id(p) for p in original.parameters()}:
         raise UsageError(
-            f"the loss names {name}, but of several workers in one process all except the first train copies of it: "
-            "give functools.partial(loss, module), or a torch.nn.Module that holds the module, which are copied with "
-            "it; or start the workers by mpirun."
+            f"The loss refers to {name} directly, but when several workers share a process, all except the first train "
+            "copies of it. Pass functools.partial(loss, module) or a torch.nn.Module that contains the module, which "
+            "are copied along with it, or start the workers with mpirun."
         )
-    if others:
+    if foreign_ids:
         notice(
-            f"the loss has parameters that are not trained with {name}: make it a torch.nn.Module that holds them; or, "
-            "if they are to stay as they are, freeze them by requires_grad_(False)."
+            f"The loss has parameters that are not trained with {name}. To train them, make the loss a torch.nn.Module "
+            "that contains them. To keep them fixed, call requires_grad_(False) on them."
         )
 
 
-def _leaves(value: Tensor) -> list[Tensor]:
-    """The tensors that `value` has a gradient with respect to."""
+def _find_leaves(value: Tensor) -> list[Tensor]:
+    """Return the leaf tensors of the autograd graph of `value` that require a gradient."""
     if value.grad_fn is None:
         return [value] if value.requires_grad else []
-    found, seen, waiting = list[Tensor](), set[Any](), [value.grad_fn]
-    while waiting:
-        node = waiting.pop()
+    leaves, seen, stack = list[Tensor](), set[Any](), [value.grad_fn]
+    while stack:
+        node = stack.pop()
         if node not in seen:
             seen.add(node)
             if type(node).__name__ == "AccumulateGrad" and hasattr(node, "variable"):
-                found.append(node.variable)
-            waiting += [following for following, _ in node.next_functions if following is not None]
-    return found
+                leaves.append(node.variable)
+            stack += [following for following, _ in node.next_functions if following is not None]
+    return leaves

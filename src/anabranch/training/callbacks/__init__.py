@@ -1,1 +1,1 @@
-"""The `Callback` interface, and the built-in callbacks: progress, the record of steps, and trackers."""
+"""The `Callback` interface and the built-in callbacks: progress displays, the step log, and experiment trackers."""

@@ -1,4 +1,4 @@
-"""The interface of everything that observes training."""
+"""The `Callback` base class, and the task and epoch records that callbacks receive."""
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import ExitStack
@@ -12,12 +12,12 @@ from anabranch.types import Step
 
 @dataclass(frozen=True)
 class TaskInfo:
-    """A training task that begins or resumes.
+    """Information about a training task that is starting or resuming, passed to `Callback.on_task_begin`.
 
     Attributes:
-        name: "training", a layer of a deep belief network, or "fine-tuning".
-        max_epochs: The upper limit. A stopping criterion or a callback may end the task earlier.
-        steps_per_epoch: The number of minibatches of one worker in an epoch.
+        name: Name of the task: "training", a layer of a deep belief network, or "fine-tuning".
+        max_epochs: Maximum number of epochs. A stopping criterion or a callback may end the task earlier.
+        steps_per_epoch: Number of minibatches per worker in an epoch.
         completed_epochs: Epochs that were completed before the run was resumed.
         completed_steps: Minibatches of the next epoch that were completed before the run was resumed.
     """
@@ -31,27 +31,27 @@ class TaskInfo:
 
 @dataclass(frozen=True)
 class Epoch:
-    """The results of one epoch of one task, over all workers.
+    """The results of one training epoch, aggregated over all workers.
 
     Attributes:
-        task: "training", a layer of a deep belief network, or "fine-tuning".
-        number: The epoch's number in its task, from 1.
-        quantity: The name of `error`, such as "loss" or "reconstruction error".
-        error: The value that the stopping criterion monitors.
-        loss: The mean training loss.
-        examples: The number of examples that all workers used.
-        learning_rate: None if the strategy has no optimizer.
+        task: Name of the task: "training", a layer of a deep belief network, or "fine-tuning".
+        number: Number of the epoch within its task, from 1.
+        quantity: Name of the value in `error`, such as "loss" or "reconstruction error".
+        error: Value that the stopping criterion monitors.
+        loss: Mean training loss.
+        examples: Number of examples processed by all workers together.
+        learning_rate: Learning rate, or None if the strategy has no optimizer.
         seconds: Wall-clock training time since the task began.
-        test_error: The fraction of misclassified test examples, or None if it was not measured.
-        metrics: The metrics given to `fit`, if they were measured. A metric that is not a number is None.
-        figures: Values that the strategy reports about the epoch, by name.
-        steps: Updates of rank 0 since the task began.
+        test_error: Fraction of misclassified test examples, or None if it was not measured.
+        metrics: Values of the metrics passed to `fit`, if they were measured. A value that is not finite is None.
+        figures: Statistics that the strategy reports for the epoch, by name.
+        steps: Number of updates on rank 0 since the task began.
         last: Whether the stopping criterion, or an earlier callback, ends the task with this epoch.
-        test_loss: The built-in loss on the test set, if it was measured.
-        log_likelihood: The estimate for the test set, if it was measured.
+        test_loss: Built-in loss on the test set, if it was measured.
+        log_likelihood: Estimated log-likelihood of the test set, if it was measured.
         virtual_clock: Seconds of virtual time since the run began, on a simulated cluster.
-        staleness: The mean staleness of the gradients of an asynchronous strategy.
-        workers: Each rank's examples, working time and waiting time in this epoch. Only callbacks receive them.
+        staleness: Mean staleness of the gradients, for an asynchronous strategy.
+        workers: Each rank's examples, working time and waiting time in this epoch. Set only for callbacks.
     """
 
     task: str
@@ -75,7 +75,7 @@ class Epoch:
 
     @classmethod
     def from_report(cls, report: EpochReport, seconds: float) -> "Epoch":
-        """Create an epoch from a task's report, without any evaluation results."""
+        """Create an `Epoch` from a task's `EpochReport`, without any evaluation results."""
         return cls(
             report.task,
             report.epoch + 1,
@@ -92,29 +92,42 @@ class Epoch:
 
 
 class Callback:
-    """Base class for observers of training. Override the methods that you need; the others do nothing.
+    """Base class for training callbacks. Override the hooks that you need; the others do nothing.
 
     Callbacks run on rank 0, in the order in which they were given. If rank 0 fails and the run survives, they continue
     on the rank that takes over. A run consists of tasks: one for most models, and one per layer plus fine-tuning for
     a deep belief network.
 
-    Examples:
-        >>> class StopAtLoss(Callback):
+    Example:
+        Record the epoch numbers, and stop training after the second epoch:
+
+        >>> import torch
+        >>> import anabranch
+        >>> class StopEarly(anabranch.Callback):
+        ...     def __init__(self):
+        ...         self.epochs = []
+        ...
         ...     def on_epoch(self, epoch):
-        ...         return epoch.loss < 0.1
+        ...         self.epochs.append(epoch.number)
+        ...         return epoch.number == 2
+        >>> data = torch.rand(64, 4), torch.arange(64) % 2
+        >>> callback = StopEarly()
+        >>> result = anabranch.fit(torch.nn.Linear(4, 2), data, epochs=10, callbacks=[callback], progress=False)
+        >>> callback.epochs
+        [1, 2]
     """
 
     def on_task_begin(self, task: TaskInfo) -> None:
         """Handle the start of a task, or its resumption from a checkpoint."""
 
     def on_step(self, task: str, step: Step) -> None:
-        """Handle an update of rank 0. On a GPU, steps are reported in groups, after they were made."""
+        """Handle a weight update on rank 0. On a GPU, steps are reported in groups, after they have run."""
 
     def evaluate(self, epoch: Epoch) -> Epoch:
         """Return `epoch` with measurements added, before any callback's `on_epoch` receives it.
 
-        The model holds the weights that the strategy would return now, even if its workers' weights differ. The time
-        that this method takes is not counted as training time.
+        During the call, the model holds the weights that the strategy would return if training ended now, even if the
+        workers' weights differ. Time spent in this method is not counted as training time.
         """
         return epoch
 
@@ -128,7 +141,7 @@ class Callback:
         """Handle the end of a task."""
 
     def on_train_end(self) -> None:
-        """Release resources. It is called once if a task has begun, even if training raises an exception."""
+        """Release resources when training ends. Called once if any task has begun, even if training raises."""
 
 
 def end_callbacks(callbacks: Sequence[Callback]) -> None:
@@ -151,7 +164,7 @@ def collect_callbacks(
 ) -> list[Callback]:
     """Validate the `callbacks` and `on_epoch` arguments of `fit`, and return them as one list."""
     if on_epoch is not None and not callable(on_epoch):
-        raise UsageError(f"on_epoch is {on_epoch!r}: give a function of an Epoch.")
+        raise UsageError(f"on_epoch must be callable, got {on_epoch!r}. Pass a function that takes an Epoch.")
     collected = [] if callbacks is None else list(callbacks) if isinstance(callbacks, Iterable) else [callbacks]
     for callback in collected:
         if not isinstance(callback, Callback):

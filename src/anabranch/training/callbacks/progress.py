@@ -13,62 +13,62 @@ from rich.text import Text
 from anabranch.strategies import Throughput
 from anabranch.training.callbacks.base import Callback, Epoch, TaskInfo
 from anabranch.types import Step
-from anabranch.utils.formatting import counted
+from anabranch.utils.formatting import COLUMNS, counted
 from anabranch.utils.launch import TERMINAL
 from anabranch.utils.launch_info import on_terminal, started_ranks
 from anabranch.utils.output import safe_stdout, say
 from anabranch.utils.status import logger
 
-LISTED = 8  # ranks with a line of their own: all, or the slowest
-BAR = 30  # columns of the fastest rank's
+LISTED = 8  # With more ranks than this, only the slowest are listed.
+BAR_WIDTH = 30  # width in columns of the fastest rank's bar
 
 
-def rank_lines(each: Sequence[Throughput]) -> list[str]:
-    """Describe the ranks' throughput in at most 1 + `LISTED` lines of at most 79 columns.
+def rank_lines(throughputs: Sequence[Throughput]) -> list[str]:
+    """Format each rank's throughput as a summary line and up to `MAX_LISTED_RANKS` bars of at most 79 columns.
 
     Rates are per second of working time, so that a slow rank stands out in synchronous training, too:
 
         4 ranks: fastest 3 (12,345/s), median 11,000/s, slowest 1 (4,321/s)
           rank    0  ━━━━━━━━━━━━━━━━━━━━━━━━━━━          11,000/s  waited  58%
     """
-    working = [one for one in each if one.examples]
+    working = [entry for entry in throughputs if entry.examples]
     if not working:
         return []
-    ordered = sorted(working, key=lambda one: (-one.rate, one.rank))
+    ordered = sorted(working, key=lambda entry: (-entry.rate, entry.rank))
     fastest, slowest = ordered[0], ordered[-1]
-    middle = median(one.rate for one in ordered)
+    median_rate = median(entry.rate for entry in ordered)
     lines = [
         f"  {len(ordered)} rank{'s' * (len(ordered) > 1)}: fastest {fastest.rank} ({fastest.rate:,.0f}/s), "
-        f"median {middle:,.0f}/s, slowest {slowest.rank} ({slowest.rate:,.0f}/s)"
+        f"median {median_rate:,.0f}/s, slowest {slowest.rank} ({slowest.rate:,.0f}/s)"
     ]
     shown = ordered if len(ordered) <= LISTED else ordered[-LISTED:]
-    return lines + [_line(one, fastest.rate) for one in sorted(shown, key=lambda one: one.rank)]
+    return lines + [_format_rank_line(entry, fastest.rate) for entry in sorted(shown, key=lambda entry: entry.rank)]
 
 
-def _line(one: Throughput, most: float) -> str:
-    bar = "━" * max(round(BAR * one.rate / most), 1) if most else ""
-    waited = "" if one.share is None else f"  waited {one.share:4.0%}"
-    return f"    rank {one.rank:>4}  {bar:<{BAR}}  {one.rate:>10,.0f}/s{waited}"
+def _format_rank_line(throughput: Throughput, max_rate: float) -> str:
+    bar = "━" * max(round(BAR_WIDTH * throughput.rate / max_rate), 1) if max_rate else ""
+    waited = "" if throughput.share is None else f"  waited {throughput.share:4.0%}"
+    return f"    rank {throughput.rank:>4}  {bar:<{BAR_WIDTH}}  {throughput.rate:>10,.0f}/s{waited}"
 
 
-PLAIN_SECONDS = 5.0  # least time between two plain lines
-NOTEBOOK_SECONDS = 0.5  # least time for which a line of a notebook stays
-FIRST_SECONDS = 2.0  # before the first, of work that may be short
+PLAIN_SECONDS = 5.0  # minimum time between two plain progress lines
+NOTEBOOK_SECONDS = 0.5  # minimum time between two updates of the progress line in a notebook
+FIRST_SECONDS = 2.0  # delay before the first line, so that short jobs print nothing
 
 T = TypeVar("T")
 
 
-def with_progress(items: Iterable[T], total: int, what: str) -> Iterator[T]:
-    """Pass on `items`, of which there are `total`, and say now and then how many are done and how long the rest takes.
+def with_progress(items: Iterable[T], total: int, description: str) -> Iterator[T]:
+    """Yield `items`, and periodically log how many of `total` are done and the estimated time remaining.
 
-    Nothing is said of what takes less than two seconds.
+    Nothing is logged during the first two seconds.
     """
     began = time.monotonic()
     due = began + FIRST_SECONDS
     for number, item in enumerate(items):
         if number and (now := time.monotonic()) >= due:
             left = (now - began) / number * (total - number)
-            logger.info(f"{what}: {number:,} of {total:,}, {left:.0f} s left")
+            logger.info(f"{description}: {number:,} of {total:,}, {left:.0f} s left")
             due = now + PLAIN_SECONDS
         yield item
 
@@ -86,7 +86,7 @@ class Display(Callback):
         """Print a status line."""
 
     def activate(self) -> "Display":
-        """Return the display to use now that this rank leads the run."""
+        """Return the display to use once this rank has become the leader."""
         return self
 
     def close(self) -> None:
@@ -113,14 +113,15 @@ class Standby(Display):
 
 
 class Rate:
-    """The examples per second of all ranks since `task` began or resumed."""
+    """A meter for the examples per second of all ranks together since `task` began or resumed."""
 
     def __init__(self, task: TaskInfo) -> None:
         self._began, self._examples = time.monotonic(), 0
-        self._fraction = 1 - task.completed_steps / max(task.steps_per_epoch, 1)  # of the next epoch that remains
+        # A task that resumes mid-epoch processes only this fraction of its first epoch.
+        self._fraction = 1 - task.completed_steps / max(task.steps_per_epoch, 1)
 
     def update(self, examples: int) -> float:
-        """Add an epoch of `examples` and return the rate."""
+        """Count an epoch of `examples` examples, and return the mean examples per second so far."""
         self._examples += round(self._fraction * examples)
         self._fraction = 1.0
         return self._examples / max(time.monotonic() - self._began, 1e-9)
@@ -136,7 +137,7 @@ class Plain(Display):
 
     def on_task_begin(self, task: TaskInfo) -> None:
         size = f"{counted(task.max_epochs, 'epoch')} of {counted(task.steps_per_epoch, 'step')}"
-        done = f", {task.completed_epochs} done before" if task.completed_epochs else ""
+        done = f", resuming after epoch {task.completed_epochs}" if task.completed_epochs else ""
         self.say(f"{task.name}: up to {size}{done}")
         self._task, self._began = task, time.monotonic()
         self._rate, self._next = Rate(task), time.monotonic() + self.pause
@@ -150,10 +151,10 @@ class Plain(Display):
         limit = self._task.max_epochs
         left = (now - self._began) / (epoch.number - self._task.completed_epochs) * (limit - epoch.number)
         ending = "done" if epoch.last else f"{left:.0f} s left"
-        self._print_progress(
-            f"{epoch.task}: epoch {epoch.number}/{limit}, {epoch.quantity} {epoch.error:.4g}, "
-            f"{rate:,.0f} samples/s, {ending}"
-        )
+        status = f"{epoch.task}: epoch {epoch.number}/{limit}, {epoch.quantity} {epoch.error:.4g}"
+        # Shorten or omit the throughput if the line would wrap.
+        lines = [f"{status}{speed}, {ending}" for speed in (f", {rate:,.0f} samples/s", f", {rate:,.0f}/s", "")]
+        self._print_progress(next((line for line in lines if len(line) <= COLUMNS), lines[-1]))
         for line in rank_lines(epoch.workers if self.verbose else ()):
             self.say(line)
 
@@ -166,18 +167,18 @@ class Plain(Display):
 
 
 class Rewritten(Plain):
-    """One line a task, written over and over: a notebook keeps all that is printed."""
+    """A notebook display that overwrites one progress line per task, because notebooks keep all printed output."""
 
     pause = NOTEBOOK_SECONDS
-    _written = 0  # characters of the line that may be written over
+    _written = 0  # length of the progress line that the next one overwrites
 
     def say(self, text: str) -> None:
-        """Print a line that stays."""
+        """Print a status line that is not overwritten."""
         self.close()
         super().say(text)
 
     def close(self) -> None:
-        """Leave the line as it is."""
+        """End the current progress line, so that it is no longer overwritten."""
         if self._written:
             self._console.file.write("\n")
         self._written = 0
@@ -188,20 +189,20 @@ class Rewritten(Plain):
         self._written = len(text)
 
 
-class _WithRanks(Progress):
-    """Bars with lines about the ranks below them."""
+class _ProgressWithRanks(Progress):
+    """Progress bars with the per-rank throughput lines below them."""
 
     ranks: Sequence[str] = ()
 
     def get_renderables(self) -> Iterator[RenderableType]:
-        """What rich draws."""
+        """Yield the table of bars and then the per-rank lines, for rich to draw."""
         yield self.make_tasks_table(self.tasks)
         for line in self.ranks:
             yield Text(line, no_wrap=True, overflow="crop")
 
 
 class Bars(Display):
-    """A bar a task, with epochs, error, rate and time left."""
+    """A terminal display with one progress bar per task, showing the epoch, error, throughput and time remaining."""
 
     def __init__(self, console: Console) -> None:
         columns = (
@@ -213,7 +214,7 @@ class Bars(Display):
             TextColumn("{task.fields[rate]}"),
             TimeRemainingColumn(elapsed_when_finished=True),
         )
-        self._progress = _WithRanks(*columns, console=console, expand=True)
+        self._progress = _ProgressWithRanks(*columns, console=console, expand=True)
 
     def on_task_begin(self, task: TaskInfo) -> None:
         self._progress.start()
@@ -235,10 +236,10 @@ class Bars(Display):
         self._progress.update(
             self._bar,
             epoch=f"epoch {epoch.number}/{self._max_epochs}",
-            error=f"{epoch.quantity.split()[-1]} {epoch.error:.4g}",  # 80 columns have room for one word
+            error=f"{epoch.quantity.split()[-1]} {epoch.error:.4g}",  # Only one word fits in 80 columns.
             rate=f"{self._rate.update(epoch.examples):,.0f}/s",
         )
-        if epoch.last:  # convergence may come before the last epoch
+        if epoch.last:  # The task may converge before its maximum number of epochs.
             self._progress.update(self._bar, total=epoch.steps, completed=epoch.steps)
 
     def say(self, text: str) -> None:
@@ -246,14 +247,14 @@ class Bars(Display):
         say(self._progress.console, text)
 
     def close(self) -> None:
-        """Stop drawing."""
+        """Stop drawing the bars and restore the terminal."""
         self._progress.stop()
 
 
 def make_display() -> Display:
-    """Bars where standard output is a terminal, a line that changes in a notebook, else plain lines.
+    """Return the progress display that suits stdout: bars on a terminal, one line in a notebook, else plain lines.
 
-    Under mpirun every rank sees a terminal of mpirun's making; there the launcher says whether a real one is behind it.
+    Under mpirun every rank sees a pseudo-terminal, so the launcher reports whether the user has a real one.
     """
     width = os.environ.get(TERMINAL)
     stream = safe_stdout()

@@ -1,13 +1,12 @@
-"""The record of a run: `steps.jsonl`, one JSON object a line, made as the run goes; reports are drawn from it alone.
+"""The step log `steps.jsonl`: one JSON object per line, appended during training. Reports read their curves from it.
 
 {"kind": "step",  "task": …, "epoch": 0, "step": 0, "loss": 27.1, "examples": 125}              rank 0's updates
 {"kind": "epoch", "task": …, "epoch": 0, "error": 19.7, "loss": …, "examples": 60000, …, "seconds": 4.1}
 {"kind": "traffic", "task": …, "examples": {"computed": …}, "staleness": {"0": 17, …}, "pushes_per_second": …}
 
-The updates of a server are the pushes that it has applied; a line of traffic ends a task whose workers went at their
-own pace. The lines of epochs have a run's "virtual_clock" on a simulated cluster, in seconds; "test_error",
-"test_loss" and "metrics", where they were watched; "figures" of the strategy's own, where it has some; and the share of
-the ranks' time in which they were "waiting", where that was.
+On a parameter server, a step is an applied push. A "traffic" line ends an asynchronous task. An epoch line may also
+have "virtual_clock" (seconds on a simulated cluster), "test_error", "test_loss" and "metrics" (if they were measured),
+"figures" (statistics from the strategy), and "waiting" (the fraction of their time that the ranks spent waiting).
 """
 
 import dataclasses
@@ -23,31 +22,32 @@ from anabranch.training.callbacks.base import Callback, Epoch
 from anabranch.types import Step
 from anabranch.utils.files import storage_error
 
-TOLD = 32  # of those that wait, at most, where another rank is told of them after every step
-WAITING = 1000  # steps that wait in memory, at most an epoch's: a line at a time would cost many times as much
-_PIECE = 1 << 20
+MAX_FAILOVER_STEPS = 32  # limit on buffered steps when they are sent to a standby rank after every step
+WAITING = 1000  # Steps are buffered up to this limit or the end of the epoch, because single writes are much slower.
+_CHUNK_BYTES = 1 << 20
 _ALWAYS_RECORDED = ("error", "loss", "examples", "steps", "learning_rate", "last", "quantity")
 _RECORDED_IF_MEASURED = ("virtual_clock", "staleness", "test_error", "test_loss", "log_likelihood")
 
 
 @dataclass(frozen=True)
 class Extent:
-    """How much of a record a checkpoint vouches for: its length in bytes, and their SHA-256."""
+    """The prefix of `steps.jsonl` that a checkpoint covers: its length in bytes and its SHA-256."""
 
     length: int
     sha256: str
 
 
 class Recorder(Callback):
-    """Appends to `steps.jsonl`. What lies beyond `kept`, from a run that broke off, is cut away.
+    """A callback that appends steps and epochs to `steps.jsonl`.
 
-    The file is open only while lines are written, so that a run may end by any exception and leave nothing open.
+    When a run is resumed, the file is verified and truncated to the `prefix` that the checkpoint covers. The file is
+    open only during writes, so no exception can leave it open.
     """
 
-    def __init__(self, path: Path, kept: Extent | None = None) -> None:
-        self._path, self._length = path, kept.length if kept else 0
-        self._waiting: list[tuple[str, Step]] = []
-        self._digest = _checked(path, kept) if kept else hashlib.sha256()
+    def __init__(self, path: Path, prefix: Extent | None = None) -> None:
+        self._path, self._length = path, prefix.length if prefix else 0
+        self._buffered: list[tuple[str, Step]] = []
+        self._digest = _verify_prefix(path, prefix) if prefix else hashlib.sha256()
         try:
             with path.open("ab") as file:
                 file.truncate(self._length)
@@ -55,43 +55,43 @@ class Recorder(Callback):
             raise storage_error(path, error) from error
 
     def on_step(self, task: str, step: Step) -> None:
-        self._waiting.append((task, step))
-        if len(self._waiting) >= WAITING:
+        self._buffered.append((task, step))
+        if len(self._buffered) >= WAITING:
             self._write(to_disk=False)
 
     def on_epoch(self, epoch: Epoch) -> None:
-        self._write(_encoded(epoch_line(epoch)), to_disk=False)
+        self._write(_encode_line(epoch_line(epoch)), to_disk=False)
 
     def on_train_end(self) -> None:
         self.flush()
 
     def on_traffic(self, task: str, traffic: dict[str, Any]) -> None:
-        self._write(_encoded({"kind": "traffic", "task": task} | traffic), to_disk=False)
+        self._write(_encode_line({"kind": "traffic", "task": task} | traffic), to_disk=False)
 
     @classmethod
     def from_state(cls, path: Path, state: list[Any]) -> "Recorder":
-        """Continue from the last `state` of a failed rank's recorder. Anything that it wrote later is cut off."""
+        """Create a recorder from the last `state` of a failed rank's recorder, and discard any later lines."""
         length, digest, pending = state
         recorder = cls(path, Extent(length, digest))
-        recorder._waiting = [(task, Step(*step)) for task, *step in pending]
+        recorder._buffered = [(task, Step(*step)) for task, *step in pending]
         return recorder
 
     def state(self) -> list[Any]:
-        """Return the length and checksum of the file, and the steps that are not written yet."""
-        if len(self._waiting) >= TOLD:
+        """Return the state needed for failover: the file's length and checksum, and the buffered steps."""
+        if len(self._buffered) >= MAX_FAILOVER_STEPS:
             self._write(to_disk=False)
-        waiting = [[task, *dataclasses.astuple(step)] for task, step in self._waiting]
-        return [self._length, self._digest.hexdigest(), waiting]
+        pending = [[task, *dataclasses.astuple(step)] for task, step in self._buffered]
+        return [self._length, self._digest.hexdigest(), pending]
 
     def flush(self) -> Extent:
-        """Bring everything to the disk; return how much that is."""
+        """Write the buffered steps, sync the file to disk, and return its length and checksum."""
         self._write(to_disk=True)
         return Extent(self._length, self._digest.hexdigest())
 
     def _write(self, end: bytes = b"", *, to_disk: bool) -> None:
-        """The steps that wait, then `end`."""
-        content = b"".join(_encoded(_step_line(task, step)) for task, step in self._waiting) + end
-        self._waiting = []
+        """Append the buffered steps to the file, followed by the bytes `end`."""
+        content = b"".join(_encode_line(_step_line(task, step)) for task, step in self._buffered) + end
+        self._buffered = []
         try:
             with self._path.open("ab") as file:
                 file.write(content)
@@ -124,27 +124,27 @@ def _step_line(task: str, step: Step) -> dict[str, Any]:
     return line | {"examples": step.examples}
 
 
-def _encoded(line: dict[str, Any]) -> bytes:
+def _encode_line(line: dict[str, Any]) -> bytes:
     return json.dumps(line).encode() + b"\n"
 
 
-def _checked(path: Path, kept: Extent) -> "hashlib._Hash":
-    digest, left = hashlib.sha256(), kept.length
+def _verify_prefix(path: Path, prefix: Extent) -> "hashlib._Hash":
+    digest, remaining = hashlib.sha256(), prefix.length
     try:
         with path.open("rb") as file:
-            while left and (piece := file.read(min(left, _PIECE))):
-                digest.update(piece)
-                left -= len(piece)
+            while remaining and (chunk := file.read(min(remaining, _CHUNK_BYTES))):
+                digest.update(chunk)
+                remaining -= len(chunk)
     except OSError as error:
-        raise _changed(path, error.strerror or "it cannot be read") from error
-    if left:
-        raise _changed(path, f"it is {left} bytes shorter")
-    if digest.hexdigest() != kept.sha256:
-        raise _changed(path, "its content differs")
+        raise _make_changed_error(path, error.strerror or "it cannot be read") from error
+    if remaining:
+        raise _make_changed_error(path, f"it is {remaining} bytes too short")
+    if digest.hexdigest() != prefix.sha256:
+        raise _make_changed_error(path, "its content differs")
     return digest
 
 
-def _changed(path: Path, how: str) -> CheckpointError:
+def _make_changed_error(path: Path, reason: str) -> CheckpointError:
     return CheckpointError(
-        f"{path} was changed since the checkpoint was written ({how}): put it back as it was, or start the run anew."
+        f"{path} has changed since the checkpoint was written ({reason}). Restore the file, or start a new run."
     )

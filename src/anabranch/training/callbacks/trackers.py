@@ -23,31 +23,29 @@ from anabranch.utils.notices import notice
 if TYPE_CHECKING:
     from torch.utils.tensorboard import SummaryWriter
 
-# Event files for TensorBoard: the figures of every epoch and task, drawn from the record as it grows.
-#
-# The record is what counts. A run that goes on writes its event files anew from the record, which ends where the
-# checkpoint was written: so no epoch is missing and none is there twice. Steps are epochs of the task, from 1.
-
-
-FIGURES = ("loss", "error", "test_error", "test_loss", "log_likelihood", "learning_rate", "waiting", "staleness")
-"""Of the line of an epoch, where it has them; and `samples_per_second`, which follows from two lines."""
+LOGGED_KEYS = ("loss", "error", "test_error", "test_loss", "log_likelihood", "learning_rate", "waiting", "staleness")
+"""Keys of an epoch's line in `steps.jsonl` that are logged to trackers, if the line has them."""
 
 
 def check_tensorboard() -> None:
-    """Refuse to begin a run whose event files could not be written."""
+    """Raise `UsageError` if the tensorboard package is not installed."""
     if importlib.util.find_spec("tensorboard") is None:
         raise UsageError(
-            f"{flag('tensorboard')} needs the package tensorboard, which is not installed: pip install "
+            f"{flag('tensorboard')} requires the tensorboard package. Install it with: pip install "
             "'anabranch[tensorboard]'."
         )
 
 
 class EventFiles(Callback):
-    """Keeps the event files in `folder` like the record at `record`, which may have some lines already."""
+    """A callback that writes each epoch's metrics to TensorBoard event files in `folder`.
+
+    A resumed run rebuilds the event files from the step log at `record`, which ends at the checkpoint, so no epoch is
+    missing or duplicated. TensorBoard's step is the epoch within the task, from 1.
+    """
 
     def __init__(self, folder: Path, record: Path) -> None:
         self._folder = folder
-        self._before: tuple[str, float] = ("", 0.0)  # task and its seconds, at the last line
+        self._previous: tuple[str, float] = ("", 0.0)  # task name and elapsed seconds of the previous epoch
         self._epochs = 0
         try:
             shutil.rmtree(folder, ignore_errors=True)
@@ -56,88 +54,88 @@ class EventFiles(Callback):
         except OSError as error:
             raise storage_error(folder, error) from error
         lines = list(read_record(record))
-        self._origin = time.time() - _seconds(lines)  # where the first line would have been, had nothing been between
-        self._passed = 0.0
+        self._origin = time.time() - _total_seconds(lines)  # Backdate earlier epochs as if the run had never paused.
+        self._elapsed = 0.0
         for line in lines:
-            self._line(line)
+            self._write_line(line)
         self._origin = 0.0
 
     def on_epoch(self, epoch: Epoch) -> None:
-        self._line(epoch_line(epoch))
+        self._write_line(epoch_line(epoch))
 
     def on_traffic(self, task: str, traffic: dict[str, Any]) -> None:
-        self._line({"kind": "traffic", "task": task} | traffic)
+        self._write_line({"kind": "traffic", "task": task} | traffic)
 
     def on_train_end(self) -> None:
         self._writer.close()
 
-    def _line(self, line: dict[str, Any]) -> None:
+    def _write_line(self, line: dict[str, Any]) -> None:
         if line["kind"] == "traffic":
-            figures = {"mean_staleness": line.get("mean_staleness"), "mean_waiting": line.get("waiting")}
+            scalars = {"mean_staleness": line.get("mean_staleness"), "mean_waiting": line.get("waiting")}
         elif line["kind"] == "epoch":
-            figures = self._figures(line)
+            scalars = self._get_epoch_scalars(line)
         else:
             return
-        for name, value in figures.items():
+        for name, value in scalars.items():
             if value is not None:
                 tag = f"{task_tag(line['task'])}/{name}"
-                at = self._origin + self._passed if self._origin else None
-                self._writer.add_scalar(tag, value, self._epochs, walltime=at)
+                walltime = self._origin + self._elapsed if self._origin else None
+                self._writer.add_scalar(tag, value, self._epochs, walltime=walltime)
         self._writer.flush()
 
-    def _figures(self, line: dict[str, Any]) -> dict[str, float | None]:
-        task, before = self._before
-        seconds = line["seconds"] - (before if task == line["task"] else 0.0)
-        self._before, self._epochs = (line["task"], line["seconds"]), line["epoch"] + 1
-        self._passed += seconds
-        figures: dict[str, float | None] = line.get("metrics", {}) | {name: line.get(name) for name in FIGURES}
-        return figures | {"samples_per_second": line["examples"] / seconds if seconds > 0 else None}
+    def _get_epoch_scalars(self, line: dict[str, Any]) -> dict[str, float | None]:
+        task, previous_seconds = self._previous
+        seconds = line["seconds"] - (previous_seconds if task == line["task"] else 0.0)
+        self._previous, self._epochs = (line["task"], line["seconds"]), line["epoch"] + 1
+        self._elapsed += seconds
+        scalars: dict[str, float | None] = line.get("metrics", {}) | {name: line.get(name) for name in LOGGED_KEYS}
+        return scalars | {"samples_per_second": line["examples"] / seconds if seconds > 0 else None}
 
 
 def _writer(folder: Path) -> "SummaryWriter":
-    from torch.utils.tensorboard import SummaryWriter  # a second or two
+    from torch.utils.tensorboard import SummaryWriter  # The import takes a second or two.
 
     return SummaryWriter(str(folder))
 
 
 def task_tag(task: str) -> str:
-    """`layer_1_784-500` of 'layer 1 (784-500)': what TensorBoard takes as it is."""
+    """Convert a task name to a valid TensorBoard tag, such as `layer_1_784-500` for 'layer 1 (784-500)'."""
     return re.sub(r"[^\w.-]+", "_", task).strip("_")
 
 
-def _seconds(lines: Sequence[dict[str, Any]]) -> float:
-    """Of all tasks, training alone."""
+def _total_seconds(lines: Sequence[dict[str, Any]]) -> float:
+    """Return the total training time of all tasks in the lines of a step log."""
     last: dict[str, float] = {line["task"]: line["seconds"] for line in lines if line["kind"] == "epoch"}
     return sum(last.values())
 
 
 class TimeLimit(Callback):
-    """A callback that ends each task with the last epoch that fits into `seconds`, or else with its first."""
+    """A callback that ends a task when another epoch would exceed `seconds`. At least one epoch always runs."""
 
     def __init__(self, seconds: float) -> None:
-        self._seconds = seconds
+        self._total_seconds = seconds
 
     def on_epoch(self, epoch: Epoch) -> bool:
-        should_stop = not epoch.last and epoch.seconds * (epoch.number + 1) / epoch.number > self._seconds
+        should_stop = not epoch.last and epoch.seconds * (epoch.number + 1) / epoch.number > self._total_seconds
         if should_stop:
-            notice(f"the time limit ends {epoch.task} after epoch {epoch.number}.")
+            notice(f"The time limit ended {epoch.task} after epoch {epoch.number}.")
         return should_stop
 
 
 def check_tracker(name: str) -> None:
-    """Refuse one that is not installed."""
+    """Raise `UsageError` if the package of the experiment tracker `name` is not installed."""
     if importlib.util.find_spec(name) is None:
-        raise UsageError(f"{flag('track', name)} needs that package: pip install {name}")
+        raise UsageError(f"{flag('track', name)} requires the {name} package. Install it with: pip install {name}")
 
 
 class Tracker(Callback):
-    """Logs to the run of wandb or mlflow that the program has opened, or else to a new one."""
+    """A callback that logs options and metrics to the active wandb or MLflow run, or to a new one if there is none."""
 
     def __init__(self, name: str, config: Config) -> None:
         self._name = name
         self._service: _Service | None = None
         self._failed = False
-        self._outer_error = sys.exception()  # training may have been started from an except block
+        self._outer_error = sys.exception()  # Training may have been started from an except block.
         with self._stop_on_error():
             self._service = _SERVICES[name](importlib.import_module(name))
             self._log_options(self._service, config)
@@ -151,14 +149,17 @@ class Tracker(Callback):
 
     def on_epoch(self, epoch: Epoch) -> None:
         line = epoch_line(epoch)
-        figures = line.get("metrics", {}) | {name: line.get(name) for name in (*FIGURES, "seconds")}
-        named = {f"{task_tag(epoch.task)}/{name}": value for name, value in figures.items() if value is not None}
+        scalars = line.get("metrics", {}) | {name: line.get(name) for name in (*LOGGED_KEYS, "seconds")}
+        tagged = {f"{task_tag(epoch.task)}/{name}": value for name, value in scalars.items() if value is not None}
         if self._service and not self._failed:
             with self._stop_on_error():
-                self._service.log_metrics(named, epoch.number)
+                self._service.log_metrics(tagged, epoch.number)
 
     def on_train_end(self) -> None:
-        """End the run if it was opened here. Called in a `finally` block, where a training error is visible."""
+        """End the tracker's run if this callback opened it, and mark it as failed if training raised.
+
+        This method is called in a `finally` block, so `sys.exception()` returns the training error.
+        """
         error = sys.exception()
         service, self._service = self._service, None
         if service:
@@ -169,25 +170,25 @@ class Tracker(Callback):
     def _stop_on_error(self) -> Iterator[None]:
         try:
             yield
-        except Exception as error:  # a server that is down must not end days of training
+        except Exception as error:  # A tracking server that is down must not end days of training.
             self._failed = True
-            notice(f"{self._name} gets nothing more of this run, for it raised {type(error).__name__}: {error}")
+            notice(f"Logging to {self._name} is disabled for this run after {type(error).__name__}: {error}")
 
 
 def _avoid_conflicts(options: dict[str, Any], existing: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the options that the run lacks. A name that has another value gets the first free prefix."""
+    """Return the options that the tracker's run lacks, with a prefix on each name that already has another value."""
     renamed = {}
     for name, value in options.items():
         numbered = (f"anabranch{number}_{name}" for number in itertools.count(2))
         keys = itertools.chain((name, f"anabranch_{name}"), numbered)
-        key = next(key for key in keys if str(existing.get(key, value)) == str(value))  # MLflow stores strings
+        key = next(key for key in keys if str(existing.get(key, value)) == str(value))  # MLflow stores strings.
         if key not in existing:
             renamed[key] = value
     return renamed
 
 
 class _Service(Protocol):
-    """One run of a tracking library."""
+    """The interface to one run of an experiment tracker."""
 
     def get_options(self) -> Mapping[str, Any]: ...
 
@@ -226,7 +227,7 @@ class _Mlflow:
 
     def get_options(self) -> Mapping[str, Any]:
         run = self._run
-        with suppress(Exception):  # the active run is a snapshot from its start, so it is only the fallback
+        with suppress(Exception):  # The active run is a snapshot from its start, so it is only the fallback.
             run = self._mlflow.get_run(run.info.run_id)
         return dict(run.data.params)
 
