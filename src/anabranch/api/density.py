@@ -1,4 +1,4 @@
-"""Trained RBMs as a model of their data: likelihoods, outliers, missing values, samples."""
+"""Trained RBMs as a generative model: likelihoods, outlier scores, imputation and sampling."""
 
 import os
 import warnings
@@ -30,19 +30,27 @@ from anabranch.utils.torch_modes import with_default_modes
 
 
 def generative_model(model: object, config: Config) -> DBN:
-    """`model`, if it has a distribution."""
+    """Return `model` if it is a DBN trained by contrastive divergence, and raise a `UsageError` otherwise."""
     if not isinstance(model, DBN) or config.training.pretraining != "contrastive":
         raise UsageError(
-            "only RBMs are a model of their data: train a dbn by contrastive divergence, without fine-tuning."
+            "This model is not a stack of RBMs, so it does not define a probability distribution over the data. Train "
+            "a dbn model with contrastive divergence and without fine-tuning."
         )
     return model
 
 
 class Density:
-    """What `Fit.density` and `Density.load(folder)` give. Rows are as a `Predictor` takes them.
+    """A trained RBM or deep belief network (DBN) as a probability distribution over its input data.
 
-    Likelihoods and samples are of the whole DBN; the other methods use its lowest RBM. Tables come back as data frames,
-    with the columns that were learnt; others as arrays [n, features].
+    Get one from `Fit.density` or `Density.load`. The methods take unscaled `rows` in any format that `Predictor`
+    accepts. `score_samples` and `sample` use the entire DBN, `log_partition` uses its top RBM, and the other methods
+    use its first RBM.
+
+    If the model was trained on a table with column names, `impute` and `sample` return a data frame with the feature
+    columns. Otherwise they return an array [n, features].
+
+    Args:
+        predictor: Predictor whose model is a DBN that was trained by contrastive divergence and not fine-tuned.
     """
 
     @with_default_modes
@@ -50,102 +58,157 @@ class Density:
         self._predictor, self._dbn = predictor, generative_model(predictor.model, predictor.config)
         self._rbm, self._known = self._dbn.layers[0], predictor.preparation
         self._columns = self._known.encoding or tuple(map(Column, self._known.columns or [""] * self._rbm.visible))
-        self._source = Encoder(self._columns).source  # the column of each unit
+        self._source = Encoder(self._columns).source  # the column index of each visible unit
 
     @classmethod
     @with_default_modes
     def load(cls, folder: str | os.PathLike[str]) -> Self:
-        """That of the finished run in `folder`, before any fine-tuning."""
+        """Load the RBMs of the finished run in the run directory `folder`, as they were before any fine-tuning."""
         trained = read_trained(Path(folder))
-        return cls(replace(Predictor.of(trained), model=generative_model(trained.dbn, trained.config)))
+        return cls(replace(Predictor.from_trained(trained), model=generative_model(trained.dbn, trained.config)))
 
     @with_default_modes
     def log_partition(self, rows: Any = None, *, runs: int = RUNS, steps: int = STEPS, seed: int = 0) -> LogPartition:
-        """Of the top RBM. Typical `rows` make an estimate better, and its check sharper."""
-        examples = None if rows is None else Examples(self._inputs(rows))
+        """Compute the log partition function, log Z, of the top RBM.
+
+        The value is exact for a small RBM. Otherwise it is estimated by annealed importance sampling (AIS).
+
+        Args:
+            rows: Typical examples, such as the training data. They improve the estimate and its reliability check.
+            runs: Number of AIS runs.
+            steps: Number of annealing steps in each run.
+            seed: Seed of the sampler.
+        """
+        examples = None if rows is None else Examples(self._read_inputs(rows))
         return top_partition(self._dbn, examples, runs=runs, steps=steps, seed=seed)
 
     @with_default_modes
     def score_samples(self, rows: Any, log_partition: LogPartition | None = None) -> Array:
-        """The log-likelihood of each row in nats, [n]; of a DBN a lower bound. Log Z is found anew unless given."""
-        return scores(self._dbn, Examples(self._inputs(rows)), log_partition).numpy()
+        """Return the log-likelihood of each row in nats, [n]. For a DBN with several layers it is a lower bound.
+
+        Args:
+            rows: Examples to score.
+            log_partition: Result of the method `log_partition`, to reuse across calls. Default: computed in this call.
+        """
+        return scores(self._dbn, Examples(self._read_inputs(rows)), log_partition).numpy()
 
     @with_default_modes
     def free_energy(self, rows: Any) -> Array:
-        """[n]; the highest are the least likely rows. It needs no partition function."""
-        v = self._inputs(rows)
+        """Return the free energy of each row under the first RBM, [n].
+
+        Less likely rows have a higher free energy, so it serves as an outlier score that needs no partition function.
+        """
+        v = self._read_inputs(rows)
         return self._rbm.free_energy(v).where(possible(self._rbm.groups, v), torch.inf).numpy()
 
     @with_default_modes
     def impute(self, rows: Any, *, steps: int = 500, seed: int = 0) -> Any:
-        """The rows with their gaps filled in: a number by its mean given the rest, a category by the likeliest."""
-        gibbs, parts = Gibbs(self._rbm, seed), []
+        """Return `rows` with their missing values filled in by Gibbs sampling.
+
+        A numeric value is filled with its conditional mean, and a categorical value with the most likely category.
+
+        Args:
+            rows: Examples in which missing values are NaN or empty.
+            steps: Number of Gibbs steps.
+            seed: Seed of the sampler.
+        """
+        gibbs, chunks = Gibbs(self._rbm, seed), []
         with speaking_python():
-            for content in self._predictor.contents(rows, gaps=True):
-                cells = content.x.astype(object)
-                for at, words in (content.words or {}).items():
-                    cells[:, at] = np.array([word or np.nan for word in words], object)[content.x[:, at].astype(int)]
-                gaps = cells != cells
-                v = self._scaled(replace(content, x=np.nan_to_num(content.x)), quiet=True)
-                v[torch.from_numpy(gaps)[:, self._source]] = torch.nan
-                parts.append(np.where(gaps, self._cells(imputed(gibbs, v, steps)), cells))
-        return self._table(np.concatenate(parts), rows.index if is_frame(rows) else None)
+            for content in self._predictor.read_chunks(rows, allow_missing=True):
+                values = content.x.astype(object)
+                for index, categories in (content.words or {}).items():
+                    values[:, index] = np.array([category or np.nan for category in categories], object)[
+                        content.x[:, index].astype(int)
+                    ]
+                missing = values != values
+                v = self._preprocess(replace(content, x=np.nan_to_num(content.x)), quiet=True)
+                v[torch.from_numpy(missing)[:, self._source]] = torch.nan
+                chunks.append(np.where(missing, self._decode(imputed(gibbs, v, steps)), values))
+        return self._to_table(np.concatenate(chunks), rows.index if is_frame(rows) else None)
 
     @with_default_modes
     def probabilities(self, rows: Any, column: str) -> Any:
-        """Of each category of a `column` of Potts units, such as the labels, given all others: exact, in a frame."""
+        """Return the exact probability of each category of `column`, given the other columns of each row.
+
+        Args:
+            rows: Examples. Their values in `column` are ignored.
+            column: Name of a categorical column, such as the label. The model must have `units="potts"`.
+
+        Returns:
+            A data frame with one row per example and one column per category.
+        """
         import pandas as pd
 
-        found = {one.name: at for at, one in enumerate(self._columns) if one.categories and self._rbm.groups}
-        if column not in found:
-            raise unknown_name("column of Potts units", column, found or ["(there is none)"])
-        categories, units = self._columns[found[column]].categories, self._source == found[column]
-        v, energies = self._inputs(rows.assign(**{column: categories[0]}) if is_frame(rows) else rows), []
+        indices = {
+            candidate.name: index
+            for index, candidate in enumerate(self._columns)
+            if candidate.categories and self._rbm.groups
+        }
+        if column not in indices:
+            raise unknown_name("categorical column with Potts units", column, indices or ["(there is none)"])
+        categories, units = self._columns[indices[column]].categories, self._source == indices[column]
+        v, energies = self._read_inputs(rows.assign(**{column: categories[0]}) if is_frame(rows) else rows), []
         for state in torch.eye(len(categories), dtype=v.dtype):
             v[:, units] = state
             energies.append(self._rbm.free_energy(v))
-        chances = torch.stack(energies, 1).double().neg().softmax(1).numpy()
-        return pd.DataFrame(chances, rows.index if is_frame(rows) else None, categories)
+        probs = torch.stack(energies, 1).double().neg().softmax(1).numpy()
+        return pd.DataFrame(probs, rows.index if is_frame(rows) else None, categories)
 
     @with_default_modes
     def sample(self, count: int, *, steps: int = 1000, temperatures: int = 10, seed: int = 0) -> Any:
-        """New rows, each from a ladder of its own after so many `steps` of parallel tempering in the top RBM."""
+        """Generate `count` new rows by parallel tempering in the top RBM, each from an independent set of chains.
+
+        Args:
+            count: Number of rows.
+            steps: Number of sampling steps.
+            temperatures: Number of temperatures, and thus of chains, per row.
+            seed: Seed of the sampler.
+        """
         gibbs = Gibbs(self._dbn.layers[-1], seed)
         states = tempered_states(gibbs, count, temperatures, with_progress(range(steps), steps, "sampling"))
         for rbm in reversed(self._dbn.layers):
             states = rbm.sample_visible(states, gibbs.generator)
-        return self._table(self._cells(states, gaps=True), None)
+        return self._to_table(self._decode(states, allow_missing=True), None)
 
-    def _inputs(self, rows: Any) -> Tensor:
+    def _read_inputs(self, rows: Any) -> Tensor:
         with speaking_python():
-            return torch.cat([self._scaled(content) for content in self._predictor.contents(rows)])
+            return torch.cat([self._preprocess(content) for content in self._predictor.read_chunks(rows)])
 
-    def _scaled(self, content: Content, *, quiet: bool = False) -> Tensor:
+    def _preprocess(self, content: Content, *, quiet: bool = False) -> Tensor:
         with exclusive(warnings.catch_warnings()):
-            if quiet:  # of gaps, which are expected
+            if quiet:  # missing values are expected, so the notice about them is suppressed
                 warnings.filterwarnings("ignore", ".*such as ''", Notice)
-            examples = self._predictor.examples(content, drawn=True)
+            examples = self._predictor.preprocess(content, sample_binary=True)
         return examples.take(torch.arange(len(examples)), self._rbm.weight.dtype).x
 
-    def _cells(self, v: Tensor, *, gaps: bool = False) -> Array:
-        """[n, columns] of objects, for units [n, visible]; with `gaps` where these say so."""
-        values = self._known.scaling.undone(1 - v if self._known.scaling.binary == "inverted" else v)
-        cells = np.empty((len(v), len(self._columns)), object)
-        for at, column in enumerate(self._columns):
-            own = values[:, self._source == at].numpy()
-            if column.categories:
-                allowed = np.where([gaps or bool(word) for word in column.categories], own, -np.inf)
-                cells[:, at] = np.array([word or np.nan for word in column.categories], object)[allowed.argmax(1)]
-            else:
-                cells[:, at] = np.where(gaps and column.indicator and own[:, -1] > 0.5, np.nan, own[:, 0])
-        return cells
+    def _decode(self, v: Tensor, *, allow_missing: bool = False) -> Array:
+        """Convert visible units `v` [n, visible] to the original column values, an object array [n, columns].
 
-    def _table(self, cells: Array, index: Any) -> Any:
+        With `allow_missing`, a value is NaN where the units encode a missing value.
+        """
+        values = self._known.scaling.undone(1 - v if self._known.scaling.binary == "inverted" else v)
+        decoded = np.empty((len(v), len(self._columns)), object)
+        for index, column in enumerate(self._columns):
+            column_values = values[:, self._source == index].numpy()
+            if column.categories:
+                allowed = np.where(
+                    [allow_missing or bool(category) for category in column.categories], column_values, -np.inf
+                )
+                decoded[:, index] = np.array([category or np.nan for category in column.categories], object)[
+                    allowed.argmax(1)
+                ]
+            else:
+                decoded[:, index] = np.where(
+                    allow_missing and column.indicator and column_values[:, -1] > 0.5, np.nan, column_values[:, 0]
+                )
+        return decoded
+
+    def _to_table(self, values: Array, index: Any) -> Any:
         import pandas as pd
 
-        frame = pd.DataFrame(cells, index)
-        for at, column in enumerate(self._columns):
-            with suppress(ValueError):  # words, though all here may look like numbers
+        frame = pd.DataFrame(values, index)
+        for position, column in enumerate(self._columns):
+            with suppress(ValueError):  # a text column stays text, even if all values here look like numbers
                 pd.to_numeric(list(column.categories))
-                frame[at] = pd.to_numeric(frame[at])
+                frame[position] = pd.to_numeric(frame[position])
         return frame.set_axis(self._known.columns, axis=1) if self._known.columns else frame.to_numpy()

@@ -1,4 +1,4 @@
-"""A trained model without Anabranch: as modules of plain torch, and as ONNX."""
+"""Export of a trained model as plain torch modules or as ONNX, for use without Anabranch."""
 
 import inspect
 import json
@@ -26,26 +26,28 @@ from anabranch.training.model_checks import shape_taken
 from anabranch.utils.global_state import exclusive
 
 INSTALL = "pip install 'anabranch[onnx]'"
-METADATA = "data.json"  # the key under which an exported file tells what is done to the data
+METADATA = "data.json"  # the metadata key under which an exported file describes the preprocessing
 INPUT, BATCH = "x", "batch"  # names in the ONNX graph
 
 
 def plain_network(trained: Trained) -> nn.Module:
-    """What computes the model's outputs: the classifier, or the encoder of a stack of RBMs.
+    """Return the module to export: the run's trained network, or the encoder of its stack of RBMs.
 
-    [batch, inputs] to logits [batch, classes], or to the activities [batch, units] of the top hidden layer. Anabranch's
-    own models become a `torch.nn.Sequential`, without dropout, which is for training; a module of the user's own stays
-    what it is.
+    The module maps [batch, inputs] to logits [batch, classes], or to the top layer's activations [batch, units]. A
+    built-in model becomes a `torch.nn.Sequential` without dropout. A custom module is returned unchanged.
     """
     if trained.network is None:
-        return _encoder(trained)
+        return _build_encoder(trained)
     if isinstance(trained.network, nn.Sequential) and trained.config.model.description.layered:
         return nn.Sequential(*(layer for layer in trained.network if not isinstance(layer, nn.Dropout)))
     return trained.network
 
 
 class Prepared(nn.Module):
-    """`network` from a user's own numbers, as `Encoder` takes them; a regression to the targets' own units."""
+    """A wrapper that adds the fitted preprocessing to `network`, so that it takes unscaled inputs.
+
+    The inputs are in the format that `Encoder` takes. Regression outputs are converted back to the targets' units.
+    """
 
     def __init__(self, network: nn.Module, preparation: Preparation) -> None:
         super().__init__()
@@ -53,44 +55,40 @@ class Prepared(nn.Module):
         self.encoder = Encoder(preparation.encoding) if preparation.encoding else nn.Identity()
 
     def forward(self, x: Tensor) -> Tensor:
-        """[batch, columns] to [batch, outputs]."""
+        """Map unscaled inputs [batch, columns] to outputs [batch, outputs]."""
         scaling, targets = self._preparation.scaling, self._preparation.targets
         if scaling.ids is None:
             x = self.encoder(x) * scaling.scale.to(x.dtype) + scaling.shift.to(x.dtype)
         elif self._preparation.encoding:
             x = self.encoder(x).to(x.dtype if scaling.ids == "float" else getattr(torch, scaling.ids))
-        if scaling.binary in ("threshold", "inverted"):  # in place of sampled states it takes their probabilities
+        if scaling.binary in ("threshold", "inverted"):  # "sampled" inputs are left as probabilities
             x = (x > 0.5 if scaling.binary == "threshold" else x <= 0.5).to(x.dtype)
-        found: Tensor = self.network(x)
-        return (found - targets.shift.to(found.dtype)) / targets.scale.to(found.dtype) if targets else found
+        outputs: Tensor = self.network(x)
+        return (outputs - targets.shift.to(outputs.dtype)) / targets.scale.to(outputs.dtype) if targets else outputs
 
 
 def onnx_bytes(trained: Trained, network: nn.Module, preparation: Preparation | None = None) -> bytes:
-    """`network` as an ONNX model, by torch's own exporter: input "x" [batch, inputs], for batches of any size.
+    """Export `network` with torch's ONNX exporter, and return the serialized model.
 
-    The input is an integer tensor if the module takes integer ids.
-    With a `preparation` it is `Prepared`, and has that in its metadata.
-
-    Raises:
-        UsageError: the packages for ONNX are missing, or the model does not tell its number of inputs.
-        AnabranchError: the exporter cannot translate a module of the user's own.
+    The model has one input, "x" [batch, inputs], with a dynamic batch size. It is an integer tensor if the module takes
+    integer ids. If `preparation` is passed, that preprocessing becomes part of the graph and is stored in the metadata.
     """
-    noted, dtype = trained.folder.read_data_note(), trained.config.training.numerics.weights
-    example = _example_ids(network, noted, dtype) if noted else None
+    data_note, dtype = trained.folder.read_data_note(), trained.config.training.numerics.weights
+    example = _make_example_ids(network, data_note, dtype) if data_note else None
     if example is None and trained.inputs is None:
         raise UsageError(
-            f"{trained.config.model.model} does not tell how many inputs it takes, which ONNX must know: "
-            "let it begin with a torch.nn.Linear in a torch.nn.Sequential, or call torch.onnx.export yourself."
+            f"Cannot determine the input size of {trained.config.model.model}, which ONNX export needs. Use a "
+            "torch.nn.Sequential that begins with a torch.nn.Linear, or call torch.onnx.export yourself."
         )
     _check_packages()
-    # Two examples: an exporter takes a batch of one for a constant.
+    # The trial batch has two examples, because the exporter treats a batch size of 1 as a constant.
     if preparation and preparation.encoding:
         example = torch.zeros(2, len(preparation.encoding), dtype=dtype)
     elif example is None:
         example = torch.zeros(2, trained.inputs or 0, dtype=dtype)
     network = Prepared(network, preparation).to(dtype).eval() if preparation else network
     try:
-        with _quiet():
+        with _suppress_exporter_warnings():
             program = torch.onnx.export(
                 network,
                 (example,),
@@ -100,41 +98,42 @@ def onnx_bytes(trained: Trained, network: nn.Module, preparation: Preparation | 
                 dynamo=True,
                 verbose=False,
             )
-    except Exception as error:  # the exporter, and a user's own module, may raise anything
+    except Exception as error:  # the exporter and a custom module may raise anything
         reason = (str(error).strip().splitlines() or [type(error).__name__])[0]
         raise AnabranchError(
-            f"torch cannot export {trained.config.model.model} to ONNX ({reason}): use {flag('format')} safetensors."
+            f"PyTorch cannot export {trained.config.model.model} to ONNX ({reason}). Use {flag('format')} safetensors "
+            "instead."
         ) from error
     if program is None:
-        raise AnabranchError(f"torch's exporter returned no ONNX program: use {flag('format')} safetensors.")
+        raise AnabranchError(f"PyTorch's ONNX exporter returned no model. Use {flag('format')} safetensors instead.")
     if preparation:
         program.model.metadata_props[METADATA] = json.dumps(preparation.as_json())
     content: bytes = program.model_proto.SerializeToString()
     return content
 
 
-def _example_ids(network: nn.Module, noted: Note, dtype: torch.dtype) -> Tensor | None:
-    """Make a batch in the dtype and shape in which `network` takes ids. Return None if it takes none."""
-    if noted.preparation is None or not noted.preparation.scaling.ids:
+def _make_example_ids(network: nn.Module, data_note: Note, dtype: torch.dtype) -> Tensor | None:
+    """Return a trial batch of integer ids in the dtype and shape that `network` takes, or None if it takes no ids."""
+    if data_note.preparation is None or not data_note.preparation.scaling.ids:
         return None
-    # Not zeros, which are often padding.
-    examples = noted.preparation.scaling.apply(Examples(torch.ones(2, noted.sketch.features)))
-    examples = replace(examples, shape=shape_taken(network, examples, noted.preparation.shape, dtype))
+    # The ids are ones, because zero is often the padding id.
+    examples = data_note.preparation.scaling.apply(Examples(torch.ones(2, data_note.sketch.features)))
+    examples = replace(examples, shape=shape_taken(network, examples, data_note.preparation.shape, dtype))
     return examples.take(torch.arange(2), dtype).x
 
 
 def _check_packages() -> None:
-    """See that those are there which torch's exporter wants."""
+    """Raise a `UsageError` if a package that torch's ONNX exporter needs is missing."""
     try:
         import onnx  # noqa: F401
         import onnxscript  # noqa: F401
     except ImportError as error:
-        raise UsageError(f"ONNX needs the package {error.name}: install it with  {INSTALL}") from error
+        raise UsageError(f"ONNX export requires the package {error.name}. Install it with: {INSTALL}") from error
 
 
-def _encoder(trained: Trained) -> nn.Sequential:
+def _build_encoder(trained: Trained) -> nn.Sequential:
     if trained.dbn is None:
-        raise ValueError("a run has RBMs or a network")
+        raise ValueError("The run has neither a trained network nor RBMs to export.")
     layers: list[nn.Module] = []
     for rbm in trained.dbn.layers:
         linear = without_values(partial(nn.Linear, rbm.visible, rbm.hidden, dtype=rbm.weight.dtype))
@@ -144,8 +143,8 @@ def _encoder(trained: Trained) -> nn.Sequential:
 
 
 @contextmanager
-def _quiet() -> Iterator[None]:
-    """Without what the exporter warns of: its own use of torch, and packages that nobody asked for."""
+def _suppress_exporter_warnings() -> Iterator[None]:
+    """Suppress the ONNX exporter's warnings, which concern its own use of torch and optional packages."""
     logger = logging.getLogger("torch.onnx")
     level = logger.level
     logger.setLevel(logging.ERROR)
@@ -157,60 +156,65 @@ def _quiet() -> Iterator[None]:
         logger.setLevel(level)
 
 
-# The lines of plain torch that load an exported model: layers as constructor calls, and the source of our own ones.
-
-
 def recipe(trained: Trained, network: nn.Module, file: Path) -> str:
-    """The lines that load `file`, a state dict of `network`, and compute its outputs."""
-    precise = trained.config.training.precision == "float64"
+    """Return Python source code that rebuilds `network`, loads its state dict from `file` and runs it.
+
+    Layers are written as constructor calls. The code includes the class definitions of layers that torch lacks.
+    """
+    is_double = trained.config.training.precision == "float64"
     width = trained.inputs
     lines = ["import torch", "from safetensors.torch import load_file"]
     if trained.config.model.description.layered:
-        lines += [*_sources(network), ""]
-        lines += ["model = torch.nn.Sequential(", *(f"    {_call(layer)}," for layer in network.children()), ")"]
+        lines += [*_get_layer_sources(network), ""]
+        lines += [
+            "model = torch.nn.Sequential(",
+            *(f"    {_format_constructor(layer)}," for layer in network.children()),
+            ")",
+        ]
     else:
         module, _, function = trained.config.model.description.name.partition(":")
         lines += ["", f"from {module} import {function}", "", f"model = {function}()"]
-    lines += ["model = model.double()"] * precise
+    lines += ["model = model.double()"] * is_double
     tensors = f"load_file({json.dumps(str(file), ensure_ascii=False)})"
     if trained.config.model.description.layered or _loads_with_torch(trained, network):
         lines += [f"model.load_state_dict({tensors}, strict=True)", "model.eval()"]
     else:
         lines.insert(2, "from anabranch.models import load_state_tensors")
         lines += [f"load_state_tensors(model, {tensors})", "model.eval()"]
-    numbers = ", dtype=torch.float64" if precise else ""
+    dtype_argument = ", dtype=torch.float64" if is_double else ""
     shape = f"1, {width}" if width else "1, ..."
     comment = "" if width else "# "
-    return "\n".join([*lines, f"{comment}{trained.outputs} = model(torch.zeros({shape}{numbers}))"]) + "\n"
+    return "\n".join([*lines, f"{comment}{trained.outputs} = model(torch.zeros({shape}{dtype_argument}))"]) + "\n"
 
 
 def _loads_with_torch(trained: Trained, network: nn.Module) -> bool:
-    """Return whether a new module has entries of the same names and shapes as the exported ones."""
+    """Return whether `load_state_dict` can load the exported tensors into a newly built module."""
     config = trained.config
-    new = untried_model(config.model, config.training.seed, config.training.numerics).state_dict()
+    fresh_state = untried_model(config.model, config.training.seed, config.training.numerics).state_dict()
     exported = {name: tensor.shape for name, tensor in state_tensors(network).items()}
-    return exported == {name: getattr(value, "shape", None) for name, value in new.items()}
+    return exported == {name: getattr(value, "shape", None) for name, value in fresh_state.items()}
 
 
-def _sources(network: nn.Module) -> list[str]:
-    """Of the layers that torch has not, each class once."""
-    classes = dict.fromkeys(type(layer) for layer in network.children() if _is_own(layer))
+def _get_layer_sources(network: nn.Module) -> list[str]:
+    """Return the source code of the Anabranch layer classes that `network` uses, each class once."""
+    classes = dict.fromkeys(type(layer) for layer in network.children() if _is_anabranch_layer(layer))
     blocks = [block for kind in classes for block in ("", "", inspect.getsource(kind).rstrip())]
     return ["from torch import Tensor, nn", *blocks, ""] if classes else []
 
 
-def _is_own(layer: nn.Module) -> bool:
+def _is_anabranch_layer(layer: nn.Module) -> bool:
     return type(layer).__module__ == modules.__name__
 
 
-def _call(layer: nn.Module) -> str:
-    """The call that constructs `layer`."""
+def _format_constructor(layer: nn.Module) -> str:
+    """Return the source code of the constructor call that creates `layer`."""
     name = type(layer).__name__
-    return f"{name if _is_own(layer) else f'torch.nn.{name}'}({', '.join(map(str, _arguments(layer)))})"
+    arguments = ", ".join(map(str, _get_constructor_args(layer)))
+    return f"{name if _is_anabranch_layer(layer) else f'torch.nn.{name}'}({arguments})"
 
 
-def _arguments(layer: nn.Module) -> tuple[object, ...]:
-    """What it is made of; units and the like are made of nothing."""
+def _get_constructor_args(layer: nn.Module) -> tuple[object, ...]:
+    """Return the constructor arguments of `layer`. Activation functions and similar layers have none."""
     match layer:
         case nn.Linear():
             return layer.in_features, layer.out_features

@@ -1,4 +1,4 @@
-"""`anabranch.fit`: a run of `anabranch train`, from a Python program and with its own objects."""
+"""`anabranch.fit`, the main entry point for training a model from Python."""
 
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
@@ -109,111 +109,154 @@ def fit(
     split: int = 1,
     cut: Cut = "units",
 ) -> Fit:
-    """Train `model` on `data`, spread over workers; with the same options, the bits of `anabranch train`.
+    """Train `model` on `data` with one or more workers, and evaluate it on a test set.
 
-    The module itself is trained: its hooks, a loss that names it, and `on_epoch` meet the weights of the moment. Of
-    several workers in one process the first trains it, and the others train copies. Parameters that require no gradient
-    stay as they are. Buffers and extra state are shared between the workers after each epoch. Batch-norm statistics are
-    pooled if workers differ in their data or sit out rounds. A module in evaluation mode is trained in training mode,
-    and keeps its mode. After an exception the module keeps what it has learned; after a divergence it is as before.
+    By default the workers are simulated and take turns in this process. Under mpirun, srun or torchrun they are real
+    processes, and every rank must call `fit`. With the same options, the weights are bitwise identical to those of
+    `anabranch train`.
 
-    Where nothing is written to a folder Ctrl-C ends training with the epoch, and the result says so; a second one is a
-    KeyboardInterrupt at once. So is the first, later, in a program that drops the result, or trains again, without a
-    look at `interrupted`. Under mpirun it ends all ranks.
+    A module is trained in place, so its hooks, `on_epoch` and a loss that refers to it see the current weights. If a
+    process has several workers, the first trains the module and the others train copies. Frozen parameters are left
+    unchanged. Buffers and extra state are synchronized after each epoch. Batch-norm statistics are pooled if the
+    workers' data differ in distribution or some workers skip rounds. A module in evaluation mode is trained in training
+    mode and switched back afterwards. After an exception the module keeps its partly trained weights, but after a
+    divergence its original state is restored.
 
-    Calls in several threads are independent of each other. An enclosing `torch.no_grad()`, `torch.inference_mode()`,
-    autocast or default device does not affect training, and the program's global settings and generators are unchanged
-    afterwards.
+    Without `out`, Ctrl-C ends training after the current epoch and sets `Fit.interrupted`. A second Ctrl-C raises
+    `KeyboardInterrupt` immediately. A script also gets a `KeyboardInterrupt` if it discards the result or trains again
+    without reading `interrupted`, so that a hyperparameter search stops. Under mpirun, Ctrl-C ends all ranks.
+
+    Calls in different threads are independent. An enclosing `torch.no_grad()`, `torch.inference_mode()`, autocast or
+    default device does not affect training. Global settings and RNG states are unchanged afterwards.
+
+    The arguments from `units` to `finetune_epochs` apply to deep belief networks (DBNs), which are stacks of restricted
+    Boltzmann machines (RBMs). For a DBN, `epochs`, `batch_size` and the optimizer arguments apply to the pretraining of
+    each layer, and fine-tuning uses default hyperparameters.
 
     Args:
-        model: a module, from batches of examples to logits [batch, classes], or to what `loss` takes; or a
-            name, as of `anabranch train --model`.
-        data: a pair (features, targets) of arrays or tensors, a data frame, a `torch.utils.data.Dataset` or
-            `DataLoader`, an `anabranch.Dataset`, or a name or path, as of `--data`. Features become floating point,
-            unless the module takes ids. Arrays keep their shape; named data and an `anabranch.Dataset` arrive as rows.
-            A tuple or dict of features is several inputs.
-        test: data of the same kind to be tested on; unless given a part of `data` is held out.
-        loss: (outputs, targets) to the mean over the batch, a scalar tensor; cross-entropy unless given. With a loss
-            targets may be any numbers [n, …], and integers stay integers, unless it takes none. The parameters of a
-            loss that is a module are trained, too.
-        strategy: a name, as of `--strategy`; a strategy object, with its own update rule; or a class, which is made
-            with the rule that the following options describe.
-        every: as `--every`.
-        workers: how many; on MPI and torch.distributed one a process, unless more are given.
-        backend: auto: the program's own group of torch.distributed, or the ranks of mpirun, srun or torchrun, where
-            every rank must call this; else single for one worker, else simulated. These two never join anybody.
-        partitioned: each rank brings its own part of the data; else all bring the whole, which is dealt out.
-        partition: how: "shuffled", or by class, as `--deal`.
-        cluster: its name or file, or an `anabranch.simulation.cluster.Cluster`, in whose virtual time simulated
-            workers run (`anabranch simulate`).
-        epochs: passes over the data. Of a DBN this and what follows are those of each layer; where there are labels its
-            fine-tuning is as the defaults of `anabranch train` have it.
-        batch_size: examples of a minibatch, on each worker; unless given that of a `DataLoader`, or chosen as by
-            `anabranch train`.
-        optimizer: sgd unless given.
-        learning_rate: at the start; chosen as `steps` says unless given.
-        momentum: of sgd, in the first five epochs at most 0.5; as `--momentum` unless given. It goes with no
-            other optimizer.
-        schedule: of the learning rate; constant unless given.
-        warm_up: epochs in which the learning rate rises linearly, before the schedule begins.
-        clip_norm: gradients that are longer are scaled down to this norm before the update.
-        defaults: how the unset rate, momentum, batch size and clipping are chosen: "suited" to what is trained,
-            "plain" defaults, or "auto": suited, unless a learning rate is given.
-        accumulate: minibatches of one update, which takes the mean of their gradients.
-        decay: what the weight decay of adamw is for: all parameters, or weights, those of two and more dimensions.
-        weight_decay: of adamw; 0.01 unless given.
-        units: the visible ones of a DBN: bernoulli, gaussian, learnt-gaussian or potts.
-        groups: of Potts units, as `--groups`.
-        persistent: whether the chains of a DBN's layers go on from step to step.
-        gibbs_steps: k of CD-k and PCD-k.
-        temperatures: of parallel tempering.
-        centred: whether units are centred at their means.
-        bias_start: "data": visible biases begin at the data's log-odds.
-        weight_cost: L2 penalty on the weights of RBMs.
-        likelihood_each: estimate the log-likelihood after so many epochs, and for the summary.
-        finetune_epochs: of a DBN with labels; 0 leaves it a model of its data (`Fit.density`).
-        binarise: how scaled values are made 0 or 1, as `--binarise`.
-        seed: of everything but the module's initial weights: split, order of the data, noise.
-        dtype: of the arithmetic, whatever the module's is.
-        matmul: who multiplies matrices, as `--products`; "plain" gives the bits of a plain loop.
-        device: cuda: on a GPU, one for each process; auto: there, if torch sees one. The module is moved there while it
-            trains, and is back where it was in the end. A GPU that the module is on, or that the program has selected,
-            is kept.
-        threads: of each process.
-        model_parallel: ranks per worker. It needs a `torch.nn.Sequential` of layers that can be computed
-            in parts (`anabranch.models.parallel.layers.Divisible`).
-        parallelism: by what, as `--cut`.
-        microbatches: as `--microbatches`.
-        recompute: as `--recompute`.
-        patience: early stopping: end after so many epochs without a new lowest loss on examples that are held out of
-            the training examples.
-        keep: whose weights remain. best: those of the epoch with the lowest loss on these examples.
-        validation_fraction: how many are held out for `patience` and `keep="best"`; 0.1 unless given.
-        test_fraction: of `data`, where they have no test part of their own.
-        scale: of features, as `--scale`; unless given, a module of your own gets them as they are, but for pictures.
-        labels: the column or array of the labels in a file, as `--labels`.
-        target: the column to predict, of a file or a data frame: classes or numbers, as `--target`.
-        problem: "classification" or "regression", where the labels do not tell. The model of a regression computes
-            standardised targets; `Fit.predict` gives them in their own units.
-        ignore: columns that are not learnt from.
-        class_weight: "balanced", or how much each class counts in the loss.
-        sample_weight: how much each example of `data` counts; or the name of the column that says so.
-        subsample: the part of the training examples that is used.
-        max_seconds: end with the last epoch that fits into so much training time.
-        track: log options and epochs there, to the run that is open or a new one.
-        header: whether a table of text has names, "yes" or "no", as `--header`.
-        augment: changes the training pictures at random, anew in every epoch, as `--augment`: "digits", "photos", or
-            terms such as "rotate=15,shift=2,flip". They are [n, height, width] or [n, channels, height, width].
-        cache: ask a `torch.utils.data.Dataset` for each item once, and keep it in memory; else it is asked in every
-            epoch, as a `DataLoader` does it, and random transforms give others each time.
-        steps_per_epoch: batches of each worker in an epoch of an `IterableDataset`, which has no end of its own.
-        metrics: further figures of the test part by their names: functions of all its outputs and targets to a number.
-        test_each_epoch: measure the test error, and `metrics`, after every epoch, too.
-        out: folder of the run, as `--out`; nothing is written to the disk unless given.
-        resume: go on with the run in `out`, if there is one; on a cluster in the virtual time where it stopped.
-        progress: whether to show the course.
-        on_epoch: told of every epoch, on rank 0, where the module has the weights of that epoch. If it returns
-            True, training ends there, on all ranks; of a DBN, that of the layer.
+        model: A module that maps a batch to logits [batch, classes], or to the outputs that `loss` expects. Or the name
+            of a built-in model: "mlp", "cnn" and "dbn" are sized to fit the data, and "mlp:784-500-10" lists the layer
+            sizes. "module:function" names a function that returns a module.
+        data: Training data: a pair (features, targets) of arrays or tensors, a data frame, a torch `Dataset` or
+            `DataLoader`, an `anabranch.Dataset`, the name of a built-in dataset ("digits", "mnist"), or the path of a
+            table, an array file or a folder of images. Features are converted to floating point unless the module
+            takes integer ids. Arrays keep their shape. Named data and an `anabranch.Dataset` reach the module as flat
+            rows, unless it needs images. A tuple or dict of features is passed to the module as several inputs.
+        test: Test data of the same kind as `data`. Default: the test set that comes with `data`, if there is one, or
+            else a held-out `test_fraction` of `data`.
+        loss: Function or module that maps (outputs, targets) to the mean loss of the batch, a scalar tensor. Targets
+            may then be any numbers [n, ...]. Integers stay integers unless the loss needs floats. The parameters of a
+            loss module are trained too. Requires `model` to be a module other than a DBN. Default: cross-entropy.
+        strategy: Distributed training algorithm. Either a name, such as "allreduce" (alias "ddp"), "averaging" (aliases
+            "local-sgd" and "fedavg"), "diloco" or "downpour"; or a strategy class, which is instantiated with the
+            optimizer arguments below; or a strategy object, which has its own optimizer settings and cannot be combined
+            with those arguments. docs/choosing.md compares the strategies.
+        every: Number of local steps between two synchronizations, for strategies that average weights. The default
+            depends on the strategy: "averaging" synchronizes once per epoch.
+        workers: Number of workers. With MPI or torch.distributed there is one per process, unless you ask for more.
+        backend: Where the workers run: "single" (one worker in this process), "simulated" (all workers in this
+            process), "mpi" or "torch" (torch.distributed). "single" and "simulated" ignore any launcher. The default,
+            "auto", joins an existing torch.distributed process group or the ranks of mpirun, srun or torchrun. If there
+            are none, it is "single" for one worker and "simulated" for more.
+        partitioned: Whether each rank passes only its own shard as `data`. Otherwise every rank passes the full
+            dataset, which is divided among the workers.
+        partition: How the training set is divided among the workers. "shuffled", the default, is IID. "sorted" or
+            "sorted:K" sorts the examples by class and gives each worker K contiguous blocks. "dirichlet:ALPHA" draws
+            random class proportions, which are more uneven for a smaller ALPHA.
+        cluster: Simulated cluster on which the workers are timed: a built-in name such as "ethernet-1g", the path of a
+            TOML file, or an `anabranch.simulation.cluster.Cluster`. The simulated duration is `Fit.virtual_seconds`.
+        epochs: Number of passes over the training set.
+        batch_size: Minibatch size per worker. Default: the batch size of a `DataLoader`, or else 100, or less for a
+            small dataset.
+        optimizer: "sgd", "adagrad", "adam" or "adamw". Default: "sgd", but built-in convolutional networks have their
+            own default optimizer and schedule.
+        learning_rate: Initial learning rate. Default: chosen according to `defaults`.
+        momentum: Momentum of "sgd", capped at 0.5 in the first five epochs. Other optimizers reject it. Default: chosen
+            according to `defaults`, which gives 0.9 for one worker.
+        schedule: Learning rate schedule over the epochs: "constant", "linear" or "cosine". Default: "constant".
+        warm_up: Number of epochs in which the learning rate rises linearly before `schedule` begins.
+        clip_norm: Maximum gradient norm. Larger gradients are scaled down before the update. Default: chosen according
+            to `defaults`.
+        defaults: How the learning rate, momentum, batch size and clipping are chosen if you do not pass them. "suited"
+            adapts them to the optimizer, strategy, number of workers and data. "plain" uses fixed values. The default,
+            "auto", is "suited" unless you pass `learning_rate`.
+        accumulate: Number of minibatches whose gradients are averaged for one update.
+        decay: Parameters to which "adamw" applies weight decay: "all" (the default), or "weights" for only those with
+            at least two dimensions.
+        weight_decay: Weight decay of "adamw". Default: 0.01.
+        units: Visible units of the first RBM: "bernoulli" (the default), "gaussian", "learnt-gaussian" (Gaussian with a
+            learned variance) or "potts" (one softmax per categorical column).
+        groups: Sizes of the softmax groups of "potts" units, for data that is already one-hot: one size for all groups
+            ("21") or one per group ("3,2,5").
+        persistent: Whether to use persistent contrastive divergence (PCD), which keeps its Gibbs chains between steps.
+        gibbs_steps: Number of Gibbs steps per update, the k of CD-k and PCD-k.
+        temperatures: Number of temperatures of each `persistent` chain. More than 1 enables parallel tempering.
+        centred: Whether to center the RBM units at their means (Melchior et al. 2016).
+        bias_start: Initial visible biases: "zero", or "data" for the log-odds of the feature means (for Gaussian units,
+            the means themselves).
+        weight_cost: L2 penalty on the RBM weights. Default: 0.0002.
+        likelihood_each: Interval in epochs at which the log-likelihood of held-out examples is estimated. The final
+            estimate is added to `Fit.summary`.
+        finetune_epochs: Number of epochs of supervised fine-tuning of a DBN, if the data has labels. 0 keeps the DBN a
+            generative model, for use with `Fit.density`. Default: 20.
+        binarise: How to binarize the scaled features: "threshold" (1 above 0.5), "inverted" (the opposite) or "sampled"
+            (drawn once, with the values as probabilities). Default: no binarization.
+        seed: Seed of the train/test split, the shuffling and all noise. It does not affect the initial weights of a
+            module that you pass.
+        dtype: Precision of training, regardless of the module's dtype: "float32", "float64", "bf16-mixed" (bfloat16
+            matmuls with float32 weights), "tf32" (TensorFloat-32 matmuls on a GPU), or "auto" ("bf16-mixed" if it is
+            faster on this machine, or else "float32").
+        matmul: Matmul backend on the CPU: "tiled" (built in, skips zeros), "torch", "onednn", "openblas", or "plain",
+            which is bitwise identical to a plain PyTorch loop. The default, "auto", is "plain" for small runs and the
+            fastest backend otherwise.
+        device: "cpu", "cuda" (one GPU per process) or "auto" ("cuda" if a GPU is available). The module is moved to the
+            device for training and moved back afterwards. If the module is already on a GPU, or you have selected one,
+            that GPU is used.
+        threads: Number of threads per process. Default: chosen from the cores available to the process.
+        model_parallel: Number of ranks across which each worker's model is sharded. Requires a `torch.nn.Sequential`
+            whose layers can be sharded (see `anabranch.models.parallel.layers.Divisible`). Default: 1.
+        parallelism: Kind of model parallelism. "tensor", the default, shards every layer. "pipeline" assigns
+            consecutive layers to each rank. "hybrid" is data-parallel in convolutional layers and tensor-parallel in
+            fully connected ones (Krizhevsky 2014).
+        microbatches: Number of microbatches into which pipeline parallelism splits each minibatch.
+        recompute: Whether a pipeline recomputes activations in the backward pass instead of storing them.
+        patience: Number of epochs without a new lowest validation loss after which training stops. Default: no early
+            stopping.
+        keep: Which weights the model ends with: "last", or "best" for the epoch with the lowest validation loss.
+        validation_fraction: Fraction of the training set that is held out for `patience` and `keep="best"`.
+            Default: 0.1.
+        test_fraction: Fraction of `data` that is held out for testing, if there is no separate test set.
+        scale: Feature scaling: "none", "minmax" (to [0, 1]), "standard" (zero mean, unit variance) or "auto". For a
+            module that you pass, "auto" leaves the features unchanged, except that pixel values and other large
+            integers are scaled to [0, 1]. For a named model it chooses a scaling that suits the model.
+        labels: Location of the labels in a data file: a column name, "first", "last" or the name of an array. Default:
+            detected from the names in the file.
+        target: Column to predict in a file or data frame. Unlike with `labels`, an integer column with more than 20
+            distinct values is treated as a regression target.
+        problem: "classification" or "regression". Default: inferred from the labels. A regression model outputs
+            standardized targets, which `Fit.predict` converts back to the original units.
+        ignore: Columns of a table that are not used as features, as a sequence or a comma-separated string.
+        class_weight: Weights of the classes in the loss: a mapping from class to weight, or "balanced" to give all
+            classes the same total weight.
+        sample_weight: Weight of each example of `data` in the loss, or the name of the column with these weights.
+        subsample: Fraction of the training set to use, for a quick trial.
+        max_seconds: Limit on the training time. Training ends with the last epoch that fits within it.
+        track: Experiment tracker, "wandb" or "mlflow". The options and every epoch are logged to its active run, or to
+            a new run if none is active.
+        header: Whether a text table has a header row, "yes" or "no". Default: detected.
+        augment: Random augmentation of the training images, redrawn in every epoch: the preset "digits" or "photos", or
+            a list of transforms such as "rotate=15,shift=2,flip". Images must have the shape [n, height, width] or
+            [n, channels, height, width].
+        cache: Whether to read each item of a torch `Dataset` once and keep it in memory. Otherwise the items are read
+            in every epoch, as a `DataLoader` does, so that random transforms are applied again.
+        steps_per_epoch: Number of minibatches per worker in an epoch. Only for an `IterableDataset`, which requires it.
+        metrics: Additional test metrics by name. Each maps (outputs, targets) of the entire test set to a number.
+        test_each_epoch: Whether to compute the test error and `metrics` after every epoch, not only at the end.
+        out: Run directory for the configuration, logs, checkpoints and final model. Default: nothing is written.
+        resume: Whether to resume the run in `out`, if there is one. On a simulated cluster the clock resumes too.
+        progress: Whether to display progress.
+        on_epoch: Function that is called on rank 0 with an `Epoch` after every epoch, while the module holds that
+            epoch's weights. If it returns True, training ends on all ranks. For a DBN, only the current layer ends.
         callbacks: Instances of `anabranch.Callback`, which are called on rank 0 after `on_epoch`.
         world: Deprecated name of `backend`.
         deal: Deprecated name of `partition`.
@@ -223,19 +266,31 @@ def fit(
         cut: Deprecated name of `parallelism`, with the values "units", "layers" and "examples".
 
     Returns:
-        The trained model, its epochs, and what each worker did; on MPI the same on every rank.
+        A `Fit` with the trained model, the training history and the test results. Every rank gets the same result.
 
     Raises:
-        UsageError: an option is wrong, or two do not go together.
-        DataError: the data are damaged, or do not fit together.
-        DivergedError: a loss or weights are no longer finite.
-        RankFailed: another rank has raised an exception that is none of these.
-        Interrupted: a signal came, and a checkpoint was written to `out`.
+        UsageError: An argument is invalid, or two arguments cannot be combined.
+        DataError: The data is corrupt or inconsistent.
+        DivergedError: The loss or the weights became infinite or NaN.
+        RankFailed: Another rank raised an exception of some other type.
+        Interrupted: A signal stopped training, and a checkpoint was written to `out`.
+
+    Example:
+        >>> import anabranch
+        >>> from torch import nn
+        >>> model = nn.Sequential(nn.Linear(64, 32), nn.ReLU(), nn.Linear(32, 10))
+        >>> result = anabranch.fit(model, "digits", strategy="allreduce", workers=2, epochs=3, progress=False)
+        >>> result.model is model
+        True
+        >>> len(result.losses)
+        3
+        >>> result.test_error < 0.3
+        True
     """
     options = {name: value for name, value in locals().items() if to_stored_name(name) in GROUP_OF}
     options = to_stored_options(options, fit.__kwdefaults__)
     InterruptedFlag.insist()
-    given = FitInputs(
+    inputs = FitInputs(
         model,
         data,
         test,
@@ -248,27 +303,27 @@ def fit(
         strategy=None if isinstance(strategy, str) else strategy,
         class_weight=class_weight if isinstance(class_weight, Mapping) else None,
     )
-    options = _storable_options(options, given)
+    options = _storable_options(options, inputs)
     observers = collect_callbacks(callbacks, on_epoch)
     with speaking_python(), default_modes(device):
-        config = as_config(given, options | describe_strategy(strategy, options))
-        return fitted(config, given, as_cluster(cluster), observers, resume=resume, progress=progress)
+        config = as_config(inputs, options | describe_strategy(strategy, options))
+        return fitted(config, inputs, as_cluster(cluster), observers, resume=resume, progress=progress)
 
 
-def _storable_options(arguments: dict[str, Any], given: FitInputs) -> dict[str, Any]:
+def _storable_options(arguments: dict[str, Any], inputs: FitInputs) -> dict[str, Any]:
     """Convert the arguments of `fit` to the values that `config.toml` stores. None leaves an option at its default."""
     options = dict(arguments)
     if options["batch_size"] is None:
-        options["batch_size"] = batch_size_of(given.data)
+        options["batch_size"] = batch_size_of(inputs.data)
     if options["out"] is not None:
         options["out"] = str(options["out"])
     if options["scale"] == "auto":
         options["scale"] = None
     if not isinstance(options["ignore"], str | None):
         options["ignore"] = ",".join(cell(str(name)) for name in options["ignore"])
-    # These two are only for the record: training reads the weights from `given`.
-    if given.class_weight is not None:
-        options["class_weight"] = ",".join(cell(f"{name}={weight}") for name, weight in given.class_weight.items())
-    if given.weights is not None:
+    # These two options are only recorded. Training reads the weights from `inputs`.
+    if inputs.class_weight is not None:
+        options["class_weight"] = ",".join(cell(f"{name}={weight}") for name, weight in inputs.class_weight.items())
+    if inputs.weights is not None:
         options["sample_weight"] = f"{PROGRAM}weights"
     return options

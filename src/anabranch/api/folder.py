@@ -1,4 +1,4 @@
-"""The run directory of `fit`: creating or reopening it, and the decisions that a resumed run must repeat."""
+"""The run directory of `fit`: creating or reopening it, and restoring the settings of a resumed run."""
 
 from dataclasses import dataclass
 from pathlib import Path
@@ -23,7 +23,7 @@ from anabranch.utils.notices import notice
 
 
 def as_decided(config: Config) -> Config:
-    """Return `config` with the decisions of the stored run that it resumes, if there is one."""
+    """Return `config` with the automatically chosen settings of the stored run that it resumes, if there is one."""
     if config.run.out is None or not (directory := RunDirectory(Path(config.run.out))).config.is_file():
         return config
     names = [name for name in TERMS if GROUP_OF[name] != "data" and name not in ("processes", "max_seconds")]
@@ -34,13 +34,13 @@ def run_folder(config: Config, cluster: Cluster | None = None, *, resume: bool) 
     """Create or reopen the run directory. Return None if the run writes no files.
 
     Args:
-        config: the resolved settings.
-        cluster: the simulated cluster, whose description is stored with the run.
-        resume: whether an existing run may be resumed.
+        config: Resolved configuration.
+        cluster: Simulated cluster, whose description is stored with the run.
+        resume: Whether an existing run may be resumed.
     """
     if config.run.out is None:
         if resume:
-            raise UsageError("a run goes on where its folder is: give out, too.")
+            raise UsageError("resume=True requires out. Pass the directory of the run to resume as out.")
         return None
     folder = RunDirectory(Path(config.run.out))
     if resume and folder.config.is_file():
@@ -59,8 +59,11 @@ def _check_cluster(folder: RunDirectory, cluster: Cluster | None, *, augmented: 
     stored = folder.cluster.exists()
     same = is_kept(cluster, folder.cluster, augmented=augmented) if cluster and stored else not (cluster or stored)
     if not same:
-        there = f"on another cluster (see {folder.cluster})" if stored else "on no cluster"
-        raise UsageError(f"the run in {folder.path} is {there}: give cluster as it was then, or another {flag('out')}.")
+        origin = f"on a different simulated cluster (see {folder.cluster})" if stored else "without a simulated cluster"
+        raise UsageError(
+            f"The run in {folder.path} was started {origin}. Resume it with the same cluster argument, or choose "
+            f"another {flag('out')}."
+        )
 
 
 @dataclass(frozen=True)
@@ -68,8 +71,8 @@ class Begun:
     """Behavior of an earlier release that a resumed run must keep.
 
     Attributes:
-        alone: the parameters of its loss are not trained.
-        counted: its integer targets [n] are class indices, whatever the network's output is.
+        frozen_loss: Whether the parameters of the loss are left untrained.
+        class_targets: Whether integer targets [n] are class indices, regardless of the shape of the network's output.
     """
 
     alone: bool = False
@@ -77,7 +80,7 @@ class Begun:
 
 
 def as_begun(folder: RunDirectory, module: nn.Module) -> Begun:
-    """Infer how the run in `folder`, if there is one, has trained `module`."""
+    """Infer from the stored run in `folder`, if there is one, which legacy behavior it used to train `module`."""
     note = folder.read_data_note()
     return Begun(_read_tensor_names(folder) == set(state_tensors(module)), note is not None and note.sketch.classes > 0)
 
@@ -90,12 +93,12 @@ def _read_tensor_names(folder: RunDirectory) -> set[str]:
         with safe_open(path, "pt") as file:
             return set(file.keys())
     except (OSError, SafetensorError):
-        return set()  # loading the model reports the damage
+        return set()  # the corrupt file is reported when the model is loaded
 
 
 def tell_spread_targets() -> None:
     """Warn that a run from release 0.1.0 broadcasts its targets against its outputs."""
     notice(
-        "this run began under release 0.1.0, whose loss compares every output with every target, so that the network "
-        "learns their mean: a new run compares each with its own."
+        "This run was started with release 0.1.0, which broadcasts the targets against the outputs, so the network "
+        "learns only the mean target. Start a new run to compare each output with its own target."
     )

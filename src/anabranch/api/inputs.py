@@ -1,4 +1,4 @@
-"""What a Python program gives to `fit`, and the options that a run makes of it."""
+"""Validation of the objects passed to `fit`, and their conversion to a run's configuration and dataset."""
 
 import dataclasses
 import re
@@ -53,57 +53,53 @@ from anabranch.training.run_directory import RunDirectory
 from anabranch.types import Batch
 from anabranch.utils.notices import notice
 
-# Whole numbers that a program gives to its own module: names of things, as an embedding takes them, or quantities.
-
-
-_ROWS = 100  # looked at
+_SAMPLE_ROWS = 100  # rows that are inspected to decide whether integer features need scaling
 
 
 def are_quantities(module: nn.Module, x: Array, batch_size: int | None = None) -> bool:
-    """Whether `x` [n, …] are to be scaled to [0, 1] for `module`, which would hardly learn from them as they are.
+    """Return whether the integer features `x` [n, ...] are too large for `module` and must be scaled to [0, 1].
 
-    It does not, if it makes whole numbers of what it is given, for then they name things; nor if it learns from numbers
-    of any size. A notice says that they are.
+    They are left unscaled if the module uses them as ids, as an embedding does, or if it can learn from inputs of any
+    magnitude. A notice tells the user when they are scaled.
     """
-    if any(isinstance(part, TAKING_ANY_SIZE) for part in module.modules()):
+    if any(isinstance(submodule, TAKING_ANY_SIZE) for submodule in module.modules()):
         return False
-    rows = np.linspace(0, len(x) - 1, min(_ROWS, len(x))).astype(np.int64)
+    rows = np.linspace(0, len(x) - 1, min(_SAMPLE_ROWS, len(x))).astype(np.int64)
     if isinstance(x, Unread) and not isinstance(x.source, Columns):
-        return False  # whose examples are asked for anew, and may have any values
-    some = x.source.read(rows, 0).places[0] if isinstance(x, Unread) else x[rows]
-    if not some.size or some.min() < 0 or float(np.square(some, dtype=np.float64).mean()) <= LEARNABLE**2:
+        return False  # these examples are read again in every epoch and may then have any values
+    sample = x.source.read(rows, 0).places[0] if isinstance(x, Unread) else x[rows]
+    if not sample.size or sample.min() < 0 or float(np.square(sample, dtype=np.float64).mean()) <= LEARNABLE**2:
         return False
     parameter = next(module.parameters(), torch.empty(0))
-    batch = torch.from_numpy(some[:2].astype(np.float64)).to(parameter)
+    batch = torch.from_numpy(sample[:2].astype(np.float64)).to(parameter)
     trace = InputTrace(module, Batch(batch), batch_size)
     if trace.failed or trace.made_integers or trace.uses_ids:
         return False
     notice(
-        f"the data are integers as large as {some.max():,}, from which a network hardly learns: they are "
-        "scaled to [0, 1], and so must be what you give to the trained module; scale='none' leaves them as they "
-        "are."
+        f"The features are integers as large as {sample.max():,}, which train poorly, so they are scaled to [0, 1]. "
+        "Scale the inputs of the trained module in the same way, or pass scale='none' to disable scaling."
     )
     return True
 
 
 @dataclass(frozen=True)
 class FitInputs:
-    """A model, data and a loss, as they were given.
+    """The Python objects passed to `fit`, which cannot be stored in a `Config`.
 
     Attributes:
-        model: a module, or the name of one.
-        data: to train on.
-        test: to be tested on.
-        loss: in place of the cross-entropy.
-        cache: whether items of a data set of PyTorch are asked for once, and not in every epoch.
-        steps_per_epoch: of each worker, on a stream.
-        begun: how a run that goes on treats them.
-        metrics: further figures of the test part, by their names.
-        partitioned: whether each rank brings its own part of the data.
-        weights: of the examples, where they are no column.
-        noted: the data note of the run that is resumed.
-        strategy: the strategy, unless it was given by name.
-        class_weight: the weight of each class, unless it was given as text.
+        model: A module, or the name of a model.
+        data: Training data.
+        test: Test data.
+        loss: Loss to use instead of cross-entropy.
+        cache: Whether the items of a torch `Dataset` are read once instead of in every epoch.
+        steps_per_epoch: Minibatches per worker in an epoch of an `IterableDataset`.
+        legacy: Behavior of an earlier release that a resumed run must keep.
+        metrics: Additional test metrics by name.
+        partitioned: Whether each rank passes only its own shard of the data.
+        weights: Sample weights, unless they were passed as a column name.
+        data_note: Stored dataset fingerprint and preprocessing of the run that is resumed.
+        strategy: Strategy object or class, or None if the strategy was passed by name.
+        class_weight: Weight of each class, unless the weights were passed as a string.
     """
 
     model: nn.Module | str
@@ -122,19 +118,27 @@ class FitInputs:
 
     def __post_init__(self) -> None:
         if self.loss is not None and isinstance(self.model, str | DBN):
-            raise UsageError("a loss goes with a module of your own: what has a name, or is a DBN, has its own loss.")
+            raise UsageError(
+                "A custom loss cannot be used with a named model or a DBN, which have built-in losses. Remove loss, or "
+                "pass your own torch.nn.Module."
+            )
         if self.loss is not None and not callable(self.loss):
-            raise UsageError(f"the loss is {self.loss!r}: give a function, such as torch.nn.functional.mse_loss.")
+            raise UsageError(
+                f"loss must be callable, got {self.loss!r}. Pass a function such as torch.nn.functional.mse_loss."
+            )
         metrics: Mapping[str, object] = self.metrics
-        if wrong := next((name for name, metric in metrics.items() if not callable(metric)), None):
-            raise UsageError(f"the metric {wrong} is no function: give one of outputs and targets to a number.")
+        if invalid := next((name for name, metric in metrics.items() if not callable(metric)), None):
+            raise UsageError(
+                f"The metric {invalid} is not callable. Pass a function that maps (outputs, targets) to a number."
+            )
         if not isinstance(self.model, str | nn.Module):
             raise UsageError(
-                f"a {type(self.model).__name__} is no model: give a torch.nn.Module, or a name: 'mlp:784-500-10'."
+                f"Unsupported model type {type(self.model).__name__}. Pass a torch.nn.Module or a model name such as "
+                "'mlp:784-500-10'."
             )
 
     def options(self) -> dict[str, Any]:
-        """What the run's options say of them."""
+        """Return the configuration options that record which model and data were passed."""
         data = self.data if isinstance(self.data, str) else f"{PROGRAM}{type(self.data).__name__}"
         model: dict[str, Any] = {"model": self.model}
         if isinstance(self.model, DBN):
@@ -146,7 +150,10 @@ class FitInputs:
         return {"data": data, **model}
 
     def load(self, config: Config, comm: Communicator | None = None) -> tuple[Dataset, UserObjects]:
-        """The data, and what the trainer needs of the rest. Collective, if the ranks of `comm` have a part each."""
+        """Load the dataset, check that the module can train on it, and return it with the objects for the trainer.
+
+        Pass `comm` only if each of its ranks has its own shard of the data. The call is then collective.
+        """
         batch_size = config.training.batch_size
         dataset, shape = as_dataset(
             self.data,
@@ -158,11 +165,11 @@ class FitInputs:
             scale=config.data.scale,
             own_module=self.module is not None and not isinstance(self.model, DBN),
             anew=not self.cache,
-            length=self._length(config, 1 if comm else config.parallel.workers),
+            length=self._compute_epoch_length(config, 1 if comm else config.parallel.workers),
             pool=None if comm is None else partial(pooled, comm),
             dtype=config.training.kept,
-            as_pictures=partial(self._are_quantities, batch_size),
-            find_ids=self._id_finder(config, comm),
+            as_pictures=partial(self._needs_scaling, batch_size),
+            find_ids=self._make_id_finder(config, comm),
         )
         if not config.model.description.layered:
             if test_batch_size := batch_size_of(self.test):
@@ -171,25 +178,29 @@ class FitInputs:
             dataset = for_trials(dataset, batch_size)
         if self.module is None:
             return dataset, UserObjects()
-        module, name, several = self.module, type(self.model).__name__, _modules(config) > 1
+        module, name, has_copies = self.module, type(self.model).__name__, _count_local_replicas(config) > 1
         if isinstance(self.model, DBN):
             return dataset, UserObjects(lambda *_: module)
-        tried, loss = replicas(module, self.loss, 1 + several)[-1]
-        dataset = as_taken(tried, dataset, _numerics(config)) if shape is None else dataset.in_shape(shape)
-        if (columns := aligned(dataset, tried, loss, _numerics(config))) is not dataset and self.begun.counted:
+        trial_module, loss = replicas(module, self.loss, 1 + has_copies)[-1]
+        dataset = as_taken(trial_module, dataset, _get_numerics(config)) if shape is None else dataset.in_shape(shape)
+        if (
+            aligned_dataset := aligned(dataset, trial_module, loss, _get_numerics(config))
+        ) is not dataset and self.begun.counted:
             tell_spread_targets()
         else:
-            dataset = columns
+            dataset = aligned_dataset
         sharing = None if config.layout.span == 1 else "split" if config.layout.parts is None else "parts"
-        classifies = try_out(name, tried, dataset, _numerics(config), loss, module if several else None, sharing)
+        classifies = try_out(
+            name, trial_module, dataset, _get_numerics(config), loss, module if has_copies else None, sharing
+        )
         return dataset, UserObjects(lambda *_: module, self.loss, classifies)
 
-    def _are_quantities(self, batch_size: int | None, x: Array) -> bool:
+    def _needs_scaling(self, batch_size: int | None, x: Array) -> bool:
         if self.noted and self.noted.preparation:
             return not self.noted.preparation.scaling.changes_nothing
         return self.module is not None and are_quantities(self.module, x, batch_size)
 
-    def _id_finder(self, config: Config, comm: Communicator | None) -> FindIds | None:
+    def _make_id_finder(self, config: Config, comm: Communicator | None) -> FindIds | None:
         if isinstance(self.model, DBN):
             return None
         if (module := self.module) is None:
@@ -201,130 +212,140 @@ class FitInputs:
         # The ranks' partitions may be stored in different dtypes, but all ranks must prepare them alike.
         return lambda *part: max(gather_all(comm, find(*part)), key=lambda ids: (ids is not None, ids == "int64"))
 
-    def _length(self, config: Config, workers: int) -> int | None:
-        """How many examples of a stream an epoch has, on all `workers` that read it."""
+    def _compute_epoch_length(self, config: Config, workers: int) -> int | None:
+        """Return the number of examples that all `workers` read from an `IterableDataset` in an epoch, or None."""
         stream = self.data.dataset if isinstance(self.data, DataLoader) else self.data
         if self.steps_per_epoch is None:
             return None
         if not isinstance(stream, IterableDataset):
-            raise UsageError("steps_per_epoch is for a stream (an IterableDataset): other data have a length.")
+            raise UsageError(
+                "steps_per_epoch applies only to an IterableDataset, but this data has a length. Remove "
+                "steps_per_epoch."
+            )
         if self.steps_per_epoch < 1:
-            raise UsageError(f"steps_per_epoch is {self.steps_per_epoch}: it must be 1 or more.")
+            raise UsageError(f"steps_per_epoch must be at least 1, got {self.steps_per_epoch}.")
         if config.training.batch_size is None:
-            raise UsageError(f"a stream has no length that {flag('batch_size')} could follow from: give it.")
+            raise UsageError(
+                f"Cannot choose a batch size for an IterableDataset, which has no length. Pass {flag('batch_size')}."
+            )
         return self.steps_per_epoch * config.training.batch_size * workers
 
     @property
     def name(self) -> str:
-        """Of the model, where it has one."""
+        """The model name, or "" if the model was passed as a module."""
         return self.model if isinstance(self.model, str) else ""
 
     @cached_property
     def module(self) -> nn.Module | None:
-        """What is trained, if it is no name: the model, perhaps with its loss."""
+        """The module to train, bundled with the loss if that has trainable parameters. None for a named model."""
         if isinstance(self.model, str):
             return None
         return self.model if self.begun.alone else learner(self.model, self.loss)
 
     def as_in(self, folder: RunDirectory) -> "FitInputs":
-        """The same, treated as the run in `folder` began, if there is one."""
+        """Return a copy with the preprocessing and legacy behavior of the run in `folder`, for resuming that run."""
         begun = self.begun if isinstance(self.model, str) else as_begun(folder, self.model)
         return dataclasses.replace(self, begun=begun, noted=folder.read_data_note())
 
     @contextmanager
     def in_training(self, config: Config) -> Iterator[None]:
-        """Have the module in a run's hands for a while: see `in_place`."""
+        """Convert the user's module to the run's dtype and device within the context, and back afterwards."""
         if self.module is None:
             yield
             return
-        with in_place(self.module, self.loss, _numerics(config)):
+        with in_place(self.module, self.loss, _get_numerics(config)):
             yield
 
 
-def _numerics(config: Config) -> Numerics:
-    """In what a module is tried out, and kept while it trains: weights are the same whatever auto will stand for."""
+def _get_numerics(config: Config) -> Numerics:
+    """Return the dtype and device settings in which the user's module is checked and trained.
+
+    "auto" is treated as float32, because the weights are float32 whichever precision it selects later.
+    """
     training = config.training
     return dataclasses.replace(FLOAT32, device=training.place) if training.dtype == "auto" else training.numerics
 
 
-def as_config(given: FitInputs, options: dict[str, Any]) -> Config:
-    """All options of a run, their types checked; those that are None keep their defaults."""
-    said = grouped({name: value for name, value in (options | given.options()).items() if value is not None})
-    config = updated(with_usual(Config(), given.name, options["target"]), said, "fit")
-    if given.strategy is not None:
-        config = dataclasses.replace(config, user_strategy=inspect_strategy(given.strategy))
-    config = with_scale(config) if given.name else config
+def as_config(inputs: FitInputs, options: dict[str, Any]) -> Config:
+    """Build and validate the `Config` for the arguments of `fit`. Options that are None keep their defaults."""
+    tables = grouped({name: value for name, value in (options | inputs.options()).items() if value is not None})
+    config = updated(with_usual(Config(), inputs.name, options["target"]), tables, "fit")
+    if inputs.strategy is not None:
+        config = dataclasses.replace(config, user_strategy=inspect_strategy(inputs.strategy))
+    config = with_scale(config) if inputs.name else config
     PhaseOptions.of(config.training).check_momenta()
     if config.data.validation_fraction and not config.watched_fraction:
         raise UsageError(
-            f"{flag('validation_fraction')} is of what {flag('patience')} and {flag('keep')} best look at: give one of "
-            "them, or the examples to measure errors on as test."
+            f"{flag('validation_fraction')} requires {flag('patience')} or {flag('keep', 'best')}. Add one of them, or "
+            "pass the held-out examples as the test argument."
         )
-    if given.strategy is not None:
-        _trial_strategy(config, given)  # rejects its options before any data are loaded
+    if inputs.strategy is not None:
+        _make_trial_strategy(config, inputs)  # rejects invalid strategy options before any data is loaded
     return config
 
 
-def _trial_strategy(config: Config, given: FitInputs) -> Strategy:
-    """Create the strategy with the default update rule, because the run's own rule depends on the data."""
-    return strategy_factory(config, config.parallel.strategy, DEFAULT_RULE, given.strategy)()
+def _make_trial_strategy(config: Config, inputs: FitInputs) -> Strategy:
+    """Create the strategy with default optimizer settings, because the run's actual settings depend on the data."""
+    return strategy_factory(config, config.parallel.strategy, DEFAULT_RULE, inputs.strategy)()
 
 
-def loaded(config: Config, given: FitInputs, comm: Communicator | None = None) -> tuple[Dataset, UserObjects]:
-    """As `FitInputs.load`, with a validation part where one is needed."""
+def loaded(config: Config, inputs: FitInputs, comm: Communicator | None = None) -> tuple[Dataset, UserObjects]:
+    """Load the data passed to `fit`, and hold out a validation set if the run needs one.
+
+    Pass `comm` only if each of its ranks has its own shard of the data. The call is then collective.
+    """
     if comm:
         check_uncarried(config.layout.ranks, comm)
-        check_partitioned(_trial_strategy(config, given), config.layout.span)
-    with preserving(given.loss) if isinstance(given.loss, nn.Module) else nullcontext():  # loading tries the loss
-        dataset, parts = given.load(config, comm)
+        check_partitioned(_make_trial_strategy(config, inputs), config.layout.span)
+    # Loading calls the loss on a trial batch, which must not change the state of a loss module.
+    with preserving(inputs.loss) if isinstance(inputs.loss, nn.Module) else nullcontext():
+        dataset, user_objects = inputs.load(config, comm)
     tell_data(dataset)
     dataset = with_validation(dataset, config)
-    return (as_partition(dataset, comm) if comm else dataset), parts
+    return (as_partition(dataset, comm) if comm else dataset), user_objects
 
 
-def resolved(config: Config, given: FitInputs, dataset: Dataset, parts: UserObjects, own_cores: int) -> ResolvedRun:
-    """The run of what was given.
-
-    Raises:
-        UsageError, DataError: the data, the options or what was given beside them are wrong, or do not fit together.
-    """
-    parts = dataclasses.replace(parts, metrics=given.metrics, strategy=given.strategy, class_weight=given.class_weight)
-    run = resolve(config, dataset, own_cores, parts)
-    if given.module is None or (count := _modules(run.config)) == 1:
+def resolved(config: Config, inputs: FitInputs, dataset: Dataset, parts: UserObjects, cores: int) -> ResolvedRun:
+    """Resolve the run's remaining settings, and copy the user's module for the other workers in this process."""
+    parts = dataclasses.replace(
+        parts, metrics=inputs.metrics, strategy=inputs.strategy, class_weight=inputs.class_weight
+    )
+    run = resolve(config, dataset, cores, parts)
+    if inputs.module is None or (count := _count_local_replicas(run.config)) == 1:
         return run
     return dataclasses.replace(
-        run, parts=dataclasses.replace(parts, replicas=replicas(given.module, given.loss, count))
+        run, parts=dataclasses.replace(parts, replicas=replicas(inputs.module, inputs.loss, count))
     )
 
 
-def _modules(config: Config) -> int:
-    """How many this process trains, at most."""
+def _count_local_replicas(config: Config) -> int:
+    """Return the maximum number of logical ranks per process, each of which needs its own copy of the module."""
     return -(-config.layout.ranks // (config.layout.processes if config.parallel.world in PROCESSES else 1))
 
 
-def as_cluster(given: object) -> Cluster | None:
-    """The cluster, by its name or file or as it is."""
-    if given is None or isinstance(given, Cluster):
-        return given
-    if not isinstance(given, str | Path):
-        kind = type(given).__name__
-        raise UsageError(f"a {kind} is no cluster: give a name ('ethernet-1g'), a file (.toml), or a Cluster.")
-    return load_cluster(str(given))
-
-
-# The options by which `config.toml` records a strategy that was given to `fit` as a name, an object or a class.
+def as_cluster(cluster: object) -> Cluster | None:
+    """Convert the `cluster` argument of `fit` (a name, a path, a `Cluster` or None) to a `Cluster` or None."""
+    if cluster is None or isinstance(cluster, Cluster):
+        return cluster
+    if not isinstance(cluster, str | Path):
+        kind = type(cluster).__name__
+        raise UsageError(
+            f"Unsupported cluster type {kind}. Pass a name such as 'ethernet-1g', a .toml file or a Cluster."
+        )
+    return load_cluster(str(cluster))
 
 
 StrategyLike = str | UserStrategy
-"""A name, an object with its own update rule, or a class that receives the rule which the options of `fit` describe."""
+"""A strategy name, an object with its own optimizer settings, or a class that gets them from the arguments of `fit`."""
 
 _RULE_OPTIONS = ("optimizer", "learning_rate", "momentum", "schedule", "warm_up", "clip_norm", "decay", "weight_decay")
 
 
 def describe_strategy(strategy: StrategyLike, options: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the options that record `strategy`, including the update rule and the hosting of an object.
+    """Return the options that record `strategy` in config.toml.
 
-    An object is rejected if the other `options` of `fit` describe an update rule too.
+    For a strategy object they include its optimizer settings and parameter placement. An object is rejected if the
+    `options` of `fit` contain optimizer settings too.
     """
     if isinstance(strategy, str):
         return {"strategy": strategy}
@@ -332,8 +353,8 @@ def describe_strategy(strategy: StrategyLike, options: Mapping[str, Any]) -> dic
         return {"strategy": f"{PROGRAM}{strategy.__name__}"}
     if ignored := [name for name in _RULE_OPTIONS if options[name] is not None]:
         raise UsageError(
-            f"{' and '.join(ignored)} would be overlooked, for a strategy that is an object has its own rule: "
-            f"{type(strategy).__name__}(Rule('sgd', learning_rate=0.1)), or give the class."
+            f"{' and '.join(ignored)} cannot be combined with a strategy object, which has its own optimizer settings. "
+            f"Set them there, as in {type(strategy).__name__}(Rule('sgd', learning_rate=0.1)), or pass the class."
         )
     check_is_strategy(strategy, type(strategy).__name__)
     rule, capabilities = rule_of(strategy), capabilities_of(strategy)
@@ -344,7 +365,7 @@ def describe_strategy(strategy: StrategyLike, options: Mapping[str, Any]) -> dic
 
 
 def _format_strategy(strategy: object, rule: object) -> str:
-    """Return the class name with the non-default fields, and the settings of the rule that no option records."""
+    """Format `strategy` as its class name with its non-default fields and any optimizer settings without an option."""
     name = type(strategy).__name__
     if not dataclasses.is_dataclass(strategy):
         return name
@@ -367,7 +388,7 @@ def _stable_repr(value: object) -> str:
 
 
 def _rule_options(rule: Rule) -> dict[str, Any]:
-    """Return the options that describe `rule`."""
+    """Convert the optimizer settings `rule` to configuration options."""
     names = ["learning_rate", "schedule", "warm_up", "clip_norm", "decay", "weight_decay"]
     if rule.name == "sgd":
         names += ["momentum", "early_momentum", "early_epochs"]

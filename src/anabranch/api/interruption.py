@@ -1,7 +1,7 @@
-"""Ctrl-C in a program or a notebook: training ends with the epoch, and what was learnt is there.
+"""Ctrl-C handling for `fit`: training ends after the current epoch and returns the partly trained model.
 
-A program that does not ask whether it was interrupted, such as a search that trains one network after another, ends by
-that Ctrl-C all the same: when it drops the result, or begins to train again. At a prompt nobody wants that.
+A script that never reads `Fit.interrupted`, such as a hyperparameter search, must still be stopped by Ctrl-C. It gets a
+`KeyboardInterrupt` when it discards the result or starts training again. Interactive sessions are exempt.
 """
 
 import signal
@@ -19,11 +19,11 @@ from anabranch.training.run import ResolvedRun
 from anabranch.utils.signals import StopFlag
 
 
-class _LetGo(weakref.ref[Any]):
-    """Of the last part of a result, to be a Ctrl-C when that is dropped.
+class _InterruptOnCollect(weakref.ref[Any]):
+    """A weak reference that triggers a `KeyboardInterrupt` when an interrupted result is garbage-collected.
 
-    `interrupt_main` itself is called back, with this for the number of the signal: an exception in Python code that is
-    called back is lost, and what is raised thereafter ends the program.
+    Its callback is `interrupt_main` itself, which receives this object as the signal number. A callback written in
+    Python would not work, because exceptions raised inside a weakref callback are discarded.
     """
 
     def __index__(self) -> int:
@@ -31,61 +31,66 @@ class _LetGo(weakref.ref[Any]):
 
 
 class _Last:
-    """What a result drops after all else: others may be called back as its network goes, as torch's compiler is."""
+    """A sentinel that an interrupted result releases after all its other attributes.
+
+    Releasing the model can run other weakref callbacks, such as those of torch's compiler, which would swallow the
+    `KeyboardInterrupt`.
+    """
 
 
 class InterruptedFlag:
-    """The attribute `interrupted` of a result, which notes whether anybody asks for it."""
+    """The descriptor behind `Fit.interrupted`. Reading the attribute cancels the pending `KeyboardInterrupt`."""
 
-    _unheard: _LetGo | None = None  # of the last result: a program has one Ctrl-C
+    _pending: _InterruptOnCollect | None = None  # only the latest interrupted result can have an interrupt pending
 
     def __get__(self, result: object, _type: object = None) -> bool:
         if result is None:
-            return False  # the default of a dataclass's field
-        if (pending := InterruptedFlag._unheard) and pending() is vars(result).get("dropped last"):
-            InterruptedFlag._unheard = None  # the result of another thread says nothing about this Ctrl-C
+            return False  # dataclasses read the field's default from the class
+        if (pending := InterruptedFlag._pending) and pending() is vars(result).get("dropped last"):
+            InterruptedFlag._pending = None  # reading another thread's result must not cancel this interrupt
         return bool(vars(result)["interrupted"])
 
     def __set__(self, result: object, value: bool) -> None:
         vars(result)["interrupted"] = value
         if value and not hasattr(sys, "ps1"):
-            last = vars(result)["dropped last"] = _Last()  # no name that an attribute may have
-            InterruptedFlag._unheard = _LetGo(last, interrupt_main)  # type: ignore[arg-type]
+            last = vars(result)["dropped last"] = _Last()  # this key cannot clash with an attribute name
+            InterruptedFlag._pending = _InterruptOnCollect(last, interrupt_main)  # type: ignore[arg-type]
 
     @staticmethod
     def insist() -> None:
-        """End the program by its Ctrl-C, if nobody has asked for it."""
+        """Raise `KeyboardInterrupt` if the previous result was interrupted and its flag was never read."""
         if threading.current_thread() is not threading.main_thread():
             return  # only the main thread catches Ctrl-C
-        unheard, InterruptedFlag._unheard = InterruptedFlag._unheard, None
-        if unheard and unheard():  # what was dropped has ended the program
+        pending, InterruptedFlag._pending = InterruptedFlag._pending, None
+        if pending and pending():  # a result that was garbage-collected has raised its interrupt already
             raise KeyboardInterrupt
 
 
 class UntilInterrupted:
-    """A criterion that is met after the epoch in which `flag` was raised, too.
+    """A stopping criterion that wraps `criterion` and also stops after the epoch in which a signal set `flag`.
 
-    Workers of one process ask one after another, and a signal may come between: the first one decides for all.
+    Workers in one process query it in turn, and a signal may arrive between two queries. The first answer for each
+    epoch is therefore cached, so that all workers stop together.
     """
 
     def __init__(self, criterion: Stopping, flag: StopFlag) -> None:
         self._criterion, self._flag = criterion, flag
-        self._decided: dict[tuple[int, float], bool] = {}
+        self._stop_decisions: dict[tuple[int, float], bool] = {}
 
     @property
     def limit(self) -> int:
-        """As the criterion's."""
+        """The maximum number of epochs of the wrapped criterion."""
         return self._criterion.limit
 
     def done(self, errors: Sequence[float]) -> bool:
-        """Whether the criterion is met, or a signal has come."""
-        stopped = self._decided.setdefault((len(errors), errors[-1]), bool(self._flag.signal_number))
+        """Return whether the wrapped criterion is met or a signal has arrived."""
+        stopped = self._stop_decisions.setdefault((len(errors), errors[-1]), bool(self._flag.signal_number))
         return stopped or self._criterion.done(errors)
 
 
 @contextmanager
 def catching_ctrl_c() -> Iterator[StopFlag]:
-    """While it lasts a first Ctrl-C raises the flag alone. A program with a handler of its own keeps that."""
+    """Yield a flag that the first Ctrl-C sets instead of raising. A custom SIGINT handler is left in place."""
     flag = StopFlag()
     main = threading.current_thread() is threading.main_thread()
     if not main or signal.getsignal(signal.SIGINT) is not signal.default_int_handler:
@@ -96,7 +101,10 @@ def catching_ctrl_c() -> Iterator[StopFlag]:
 
 
 def until_interrupted(run: ResolvedRun, flag: StopFlag) -> ResolvedRun:
-    """`run`, each of whose tasks ends with the epoch in which `flag` was raised; those after it have one epoch."""
+    """Return a copy of `run` that stops training after the epoch in which a signal sets `flag`.
+
+    Any later phases, such as the remaining layers of a DBN, train for one epoch each.
+    """
     training, finetuning = run.training, run.finetuning
     criterion = UntilInterrupted(training.plan.stopping, flag)
     run = replace(run, training=replace(training, plan=replace(training.plan, stopping=criterion)))  # type: ignore[arg-type]

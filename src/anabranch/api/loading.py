@@ -1,4 +1,4 @@
-"""A finished run, read back from its folder: its model and its fitted preprocessing."""
+"""Loading of a finished run from its directory: the trained model and the fitted preprocessing."""
 
 import math
 from collections.abc import Sequence
@@ -27,7 +27,7 @@ from anabranch.utils.tensorfile import tensors_from
 
 M = TypeVar("M", bound=nn.Module)
 
-DBN_PREFIX, NETWORK_PREFIX = "dbn.", "network."  # of the names in model.safetensors
+DBN_PREFIX, NETWORK_PREFIX = "dbn.", "network."  # prefixes of the tensor names in model.safetensors
 
 
 @dataclass(frozen=True, eq=False)
@@ -35,10 +35,11 @@ class Trained:
     """The settings and models of a finished run.
 
     Attributes:
-        folder: the run directory.
-        config: the resolved settings.
-        dbn: the stack of RBMs as contrastive divergence left it, before any fine-tuning; None for another model.
-        network: [batch, inputs] to logits [batch, classes], in evaluation mode; None for an unsupervised run.
+        folder: Run directory.
+        config: Resolved configuration.
+        dbn: Pretrained stack of RBMs, before any fine-tuning. None for other models.
+        network: Module in evaluation mode that maps [batch, inputs] to logits [batch, classes]. None for an
+            unsupervised run.
     """
 
     folder: RunDirectory
@@ -48,26 +49,26 @@ class Trained:
 
     @property
     def inputs(self) -> int | None:
-        """Number of input features, or None if a custom module does not reveal it."""
+        """Number of input features, or None if it cannot be determined for a custom module."""
         if self.dbn is not None:
             return self.dbn.sizes[0]
         if self.pictures is not None:
             return math.prod(self.pictures)
-        first = self._first
+        first = self._first_layer
         return first.in_features if isinstance(first, nn.Linear) else None
 
     @property
     def outputs(self) -> str:
-        """The name of the model's outputs in messages."""
+        """The name of the model's outputs in messages and exports: "codes", "predictions" or "logits"."""
         return "codes" if self.network is None else "predictions" if self.config.model.outputs == "linear" else "logits"
 
     @property
     def pictures(self) -> tuple[int, ...] | None:
-        """(channels, height, width) of an example, if the network makes pictures of rows."""
+        """The (channels, height, width) into which the network reshapes its input rows, or None."""
         return pictures_of(self.network)
 
     @property
-    def _first(self) -> nn.Module | None:
+    def _first_layer(self) -> nn.Module | None:
         """The first layer of a sequential network, or else the network itself."""
         return self.network[0] if isinstance(self.network, nn.Sequential) and len(self.network) else self.network
 
@@ -84,21 +85,23 @@ def read_trained(path: Path) -> Trained:
     """Load the finished run in the directory `path`."""
     folder = RunDirectory(path)
     if not folder.config.is_file():
-        raise UsageError(f"there is no run in {path} (no config.toml): give the folder that anabranch train wrote.")
+        raise UsageError(
+            f"No run found in {path}: config.toml is missing. Pass a run directory that anabranch train wrote."
+        )
     if not folder.model.is_file():
         raise UsageError(
-            f"the run in {path} has not ended (no model.safetensors): go on with it by  "
+            f"The run in {path} has not finished: model.safetensors is missing. Resume it with: "
             f"anabranch train --resume {quoted(path)}"
         )
     config = load_run_config(folder)
     if config.model.description.kind == "object":
         raise UsageError(
-            f"the model of {path} is a module that a Python program gave ({config.model.description.name}), and only "
-            "that program has its code: load model.safetensors there."
+            f"Cannot rebuild the model of {path}, because it was passed to fit as a Python object "
+            f"({config.model.description.name}). Create the module in Python and load model.safetensors into it."
         )
     tensors = tensors_from(folder.read_model(), folder.model)
-    noted = folder.read_data_note() if config.model.units == "potts" else None
-    encoding = noted.preparation.encoding if noted and noted.preparation else ()
+    data_note = folder.read_data_note() if config.model.units == "potts" else None
+    encoding = data_note.preparation.encoding if data_note and data_note.preparation else ()
     model = untried_model(config.model, config.training.seed, config.training.numerics, encoding)
     if not isinstance(model, DBN):
         return Trained(folder, config, None, _load_weights(model, NETWORK_PREFIX, tensors, folder))
@@ -118,26 +121,27 @@ def _count_classes(tensors: dict[str, Tensor]) -> int:
 
 def _load_weights(module: M, prefix: str, tensors: dict[str, Tensor], folder: RunDirectory) -> M:
     """Load the tensors under `prefix` into `module`, and return it frozen and in evaluation mode."""
-    own = {name.removeprefix(prefix): tensor for name, tensor in tensors.items() if name.startswith(prefix)}
+    state = {name.removeprefix(prefix): tensor for name, tensor in tensors.items() if name.startswith(prefix)}
     try:
-        load_state_tensors(module, own)
+        load_state_tensors(module, state)
     except RuntimeError as error:
         raise CheckpointError(
-            f"{folder.model} does not hold the model that {folder.config.name} describes: "
-            "put both files, and a module's code, back as they were."
+            f"The weights in {folder.model} do not match the model that {folder.config.name} describes. Restore the "
+            "original versions of both files and, for a custom module, of its code."
         ) from error
     return module.eval().requires_grad_(False)
 
 
-_BEYOND = 2.0  # values up to this may be of data in [0, 1], a little outside
+_UNIT_RANGE_LIMIT = 2.0  # data with values up to this limit still counts as scaled to [0, 1]
 
 
-def own_data(config: Config, noted: Note | None = None) -> Division:
-    """What a run had, unscaled; but encoded as it has `noted`."""
+def own_data(config: Config, data_note: Note | None = None) -> Division:
+    """Load the data that a run was trained on, unscaled but with the categorical encoding stored in `data_note`."""
     options = config.data
     if options.data.startswith(PROGRAM):
         raise UsageError(
-            f"the run's data were given by a Python program, which alone has them: name others with  {flag('data')}."
+            "Cannot reload the run's data, because it was passed to fit as a Python object. Specify a dataset with "
+            f"{flag('data')}."
         )
     check_data_exists(config)
     return load_unscaled(
@@ -145,83 +149,99 @@ def own_data(config: Config, noted: Note | None = None) -> Division:
         **config.reading,
         classes=options.classes,
         validation_fraction=options.validation_fraction,
-        known=noted.preparation if noted else None,
+        known=data_note.preparation if data_note else None,
     )
 
 
-def learnt(config: Config, noted: Note | None, own: Division | None = None) -> Preparation:
-    """How a run read its data.
+def learnt(config: Config, data_note: Note | None, run_data: Division | None = None) -> Preparation:
+    """Return the preprocessing that a run fitted to its training data.
+
+    If the run did not store its preprocessing, it is fitted again. Data that has changed since training is rejected.
 
     Args:
-        config: of the run.
-        noted: in its folder, if anything is.
-        own: its data, if they were read already: then they are compared with what is noted.
-
-    Raises:
-        UsageError: nothing is noted, and the run's data are no longer what they were.
-        UsageError, DataError: or they cannot be read.
+        config: Configuration of the run.
+        data_note: Dataset fingerprint and preprocessing stored in the run directory, if any.
+        run_data: The run's data, if it is already loaded. It is then checked against `data_note`.
     """
-    if noted is not None and noted.preparation is not None and own is None:
-        return noted.preparation
-    own = own or own_data(config)
-    if noted is not None and noted.preparation is not None:
-        _check_same(own, noted.preparation.scaling, noted)
-        return noted.preparation
-    scaling = fit(config.data.scale, own.train, own.kind)
-    if noted is not None:
-        legacy = fit_legacy_scaling(own.train)
-        scaling = legacy if _difference(own, scaling, noted) and not _difference(own, legacy, noted) else scaling
-        _check_same(own, scaling, noted)
+    if data_note is not None and data_note.preparation is not None and run_data is None:
+        return data_note.preparation
+    run_data = run_data or own_data(config)
+    if data_note is not None and data_note.preparation is not None:
+        _check_data_unchanged(run_data, data_note.preparation.scaling, data_note)
+        return data_note.preparation
+    scaling = fit(config.data.scale, run_data.train, run_data.kind)
+    if data_note is not None:
+        legacy = fit_legacy_scaling(run_data.train)
+        scaling = (
+            legacy
+            if _describe_data_change(run_data, scaling, data_note)
+            and not _describe_data_change(run_data, legacy, data_note)
+            else scaling
+        )
+        _check_data_unchanged(run_data, scaling, data_note)
     if scaling.span is None:
-        scaling = Scaling(scaling.scale, scaling.shift, ranges(own.train).span, scaling.says)
-    return Preparation(scaling, own.class_names, columns=own.columns, label_column=own.label_column)
+        scaling = Scaling(scaling.scale, scaling.shift, ranges(run_data.train).span, scaling.says)
+    return Preparation(scaling, run_data.class_names, columns=run_data.columns, label_column=run_data.label_column)
 
 
-def class_names(noted: Note | None, own: Sequence[str], outputs: int) -> Sequence[str]:
-    """What the outputs of a run's network are called: as the run has noted it, or else as its `own` data call them."""
-    known = noted.preparation.class_names if noted and noted.preparation else ()
-    found = next((names for names in (known, own) if len(names) == outputs), None)
-    return found or [str(number) for number in range(outputs)]
+def class_names(data_note: Note | None, fallback_names: Sequence[str], outputs: int) -> Sequence[str]:
+    """Return a class name for each of a network's `outputs`.
+
+    The names come from `data_note` or else from `fallback_names`. If neither has the right length, they are indices.
+    """
+    stored_names = data_note.preparation.class_names if data_note and data_note.preparation else ()
+    matching = next((names for names in (stored_names, fallback_names) if len(names) == outputs), None)
+    return matching or [str(number) for number in range(outputs)]
 
 
-def _check_same(own: Division, scaling: Scaling, noted: Note) -> None:
-    if difference := _difference(own, scaling, noted):
+def _check_data_unchanged(run_data: Division, scaling: Scaling, data_note: Note) -> None:
+    if difference := _describe_data_change(run_data, scaling, data_note):
         raise UsageError(
-            f"{own.name} is no longer what the run has learnt from ({difference}): put the data back as they were, or "
-            f"name others with {flag('data')}."
+            f"{run_data.name} has changed since the run was trained on it ({difference}). Restore the original data, "
+            f"or specify another dataset with {flag('data')}."
         )
 
 
-def _difference(own: Division, scaling: Scaling, noted: Note) -> str | None:
-    held_out = [part for part in (own.validation, own.test) if part is not None]  # either was measured on
+def _describe_data_change(run_data: Division, scaling: Scaling, data_note: Note) -> str | None:
+    held_out = [
+        part for part in (run_data.validation, run_data.test) if part is not None
+    ]  # the run was evaluated on either one
     if not held_out:
         return None
-    if scaling.scale.ndim and len(scaling.scale) != own.train.width:
-        return f"{own.train.width:,} features in place of {len(scaling.scale):,}"
-    train = scaling.apply(own.train)
-    found = [noted.sketch.difference(sketch(train, scaling.apply(part), own.classes)) for part in held_out]
-    return None if None in found else found[0]
+    if scaling.scale.ndim and len(scaling.scale) != run_data.train.width:
+        return f"{run_data.train.width:,} features instead of {len(scaling.scale):,}"
+    train = scaling.apply(run_data.train)
+    differences = [
+        data_note.sketch.difference(sketch(train, scaling.apply(part), run_data.classes)) for part in held_out
+    ]
+    return None if None in differences else differences[0]
 
 
-def scaling_for(other: Division, own: Scaling, rule: Scale) -> Scaling:
-    """How other data are scaled for a run whose own got the scaling `own`: alike, if they are stored alike.
+def scaling_for(new_data: Division, run_scaling: Scaling, method: Scale) -> Scaling:
+    """Choose the scaling for `new_data`, which is normally the scaling of the run's training data.
 
-    Under `--scale auto` pictures of [0, 1] may stand beside such as run to 16 or 255: the one are the other, scaled
-    before.
+    With the method "auto", one dataset may hold images in [0, 1] and the other raw pixel values up to 16 or 255. The
+    new data is then brought to the range that the model was trained on.
     """
-    if rule != "auto" or own.span is None:
-        return own
-    found, learnt_scaled = ranges(other.train), own.span[0] >= 0 and own.span[1] <= 1
-    if learnt_scaled and found.largest > _BEYOND:
-        if other.kind == "table" or found.least < 0:
+    if method != "auto" or run_scaling.span is None:
+        return run_scaling
+    value_range, trained_on_unit_range = ranges(new_data.train), run_scaling.span[0] >= 0 and run_scaling.span[1] <= 1
+    if trained_on_unit_range and value_range.largest > _UNIT_RANGE_LIMIT:
+        if new_data.kind == "table" or value_range.least < 0:
             raise UsageError(
-                f"{other.name} runs from {found.least:g} to {found.largest:g}, but the run has learnt from values of "
-                f"[0, 1]: scale both alike, or choose a rule for it with {flag('scale')}."
+                f"{new_data.name} has values from {value_range.least:g} to {value_range.largest:g}, but the model "
+                "was trained on values in [0, 1]. Scale the data in the same way, or choose a scaling with "
+                f"{flag('scale')}."
             )
-        fitted = fit("auto", other.train, other.kind)
-        notice(f"{other.name}: {fitted.says}, for the run has learnt from values of [0, 1].")
+        fitted = fit("auto", new_data.train, new_data.kind)
+        notice(f"{new_data.name}: {fitted.says}, because the model was trained on values in [0, 1].")
         return fitted
-    if own.span[1] > _BEYOND and found.scaled and not found.whole and not own.changes_nothing:
-        notice(f"{other.name} is taken as it is: its values lie in [0, 1], to which the run's own were scaled.")
+    if (
+        run_scaling.span[1] > _UNIT_RANGE_LIMIT
+        and value_range.scaled
+        and not value_range.whole
+        and not run_scaling.changes_nothing
+    ):
+        notice(f"{new_data.name} is left unscaled, because it is already in [0, 1], like the scaled training data.")
         return affine(1.0)
-    return own
+    return run_scaling

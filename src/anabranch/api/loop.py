@@ -1,13 +1,15 @@
-"""The parts of a training loop of one's own: a task for each worker, and worlds for them to work in.
+"""Building blocks for stepping through a strategy manually: a task for each worker, and communicators.
 
-def program(comm):                                   every worker runs it
-task = anabranch.task(make_model(), data, comm)
-for step in anabranch.Averaging().run(task, comm):
-...                                          step.loss, step.epoch, step.examples
-return task.errors
+Every worker runs the same function::
 
-anabranch.simulated(4).run(program)                  a list, of what each returned
-program(anabranch.mpi())                             under mpirun
+    def train(comm):
+        task = anabranch.task(make_model(), data, comm)
+        for step in anabranch.Averaging().run(task, comm):
+            print(step.epoch, step.loss, step.examples)
+        return task.errors
+
+    anabranch.simulated(4).run(train)  # in this process; returns a list with each worker's result
+    train(anabranch.mpi())  # under mpirun
 """
 
 from functools import cache
@@ -48,38 +50,51 @@ def task(
     stopping: Stopping | None = None,
     monitor: Monitor | None = None,
 ) -> Task:
-    """One worker's task: `model`, which is trained in place, on this worker's part of `data`.
+    """Create the `Task` that trains `model` in place on this worker's shard of `data`.
 
-    Each worker calls it with a model of its own; strategies begin at the first worker's weights. An RBM learns by
-    contrastive divergence, other modules by back-propagation. For what else can be chosen, make an `anabranch.Task`.
+    A task bundles the model, the data and the stopping criterion of one worker. Iterate over
+    `strategy.run(task, comm)` to train it step by step, as in the example of `anabranch.simulated`.
+
+    Every worker calls this function with its own model, and strategies start all workers from the first worker's
+    weights. An RBM is trained by contrastive divergence, and any other module by backpropagation. For more control,
+    construct an `anabranch.Task` directly.
 
     Args:
-        model: a module on the CPU, from rows [batch, features] to logits, or to what `loss` takes. Its training puts it
-            into training mode, if it is in evaluation mode.
-        data: as for `anabranch.fit`; examples come as rows. Those held out for testing are not used.
-        comm: of all workers.
-        loss: as for `anabranch.fit`; if it has parameters, this worker's own.
-        epochs: passes over the data.
-        batch_size: examples of a minibatch, on each worker; chosen as by `anabranch.fit` unless given.
-        seed: of the division of the data, their order, and the noise.
-        precision: of the arithmetic; the module's parameters are of that type already.
-        stopping: another criterion than a number of epochs.
-        monitor: hears of every step and epoch.
+        model: A module on the CPU that maps rows [batch, features] to logits, or to the outputs that `loss` expects.
+            Training switches it to training mode.
+        data: The full dataset, in any format that `anabranch.fit` accepts. Examples reach the model as flat rows. The
+            examples that `fit` would hold out for testing are not used.
+        comm: Communicator of all workers, from `anabranch.simulated` or `anabranch.mpi`.
+        loss: Function or module that maps (outputs, targets) to the mean loss of the batch. If it has parameters, each
+            worker needs its own instance. Default: cross-entropy.
+        epochs: Number of passes over the training set.
+        batch_size: Minibatch size per worker. Default: the batch size of a `DataLoader`, or else 100, or less for a
+            small dataset.
+        seed: Seed of the train/test split, the shuffling and all noise.
+        precision: Precision of training. The model's parameters must already have the matching dtype.
+        stopping: Stopping criterion to use instead of a fixed number of `epochs`.
+        monitor: Observer that is notified of every step and epoch.
 
     Raises:
-        UsageError, DataError: they are wrong, or do not fit together.
+        UsageError: An argument is invalid, the model is not on the CPU, or it cannot process the data.
+        DataError: The data is corrupt or inconsistent.
     """
     if (first := next(model.parameters(), None)) is not None and first.device.type == "cuda":
-        raise UsageError("a loop of your own trains on the CPU: give it model.cpu(), or use fit with device='cuda'.")
+        raise UsageError(
+            "The model is on a GPU, but anabranch.task trains on the CPU. Pass model.cpu(), or use fit with "
+            "device='cuda'."
+        )
     if (default := torch.get_default_device()).type != "cpu":
         raise UsageError(
-            f"The default device is {default}, but a loop over a task trains on the CPU. Run the loop under "
+            f"The default device is {default}, but anabranch.task trains on the CPU. Run the training loop under "
             "`with torch.device('cpu'):`, or use fit."
         )
-    own = not isinstance(model, RBM)
-    find_ids = id_finder(lambda: model, batch_size) if own else None
-    dataset, _ = as_dataset(data, regression=loss is not None, seed=seed, own_module=own, anew=True, find_ids=find_ids)
-    rbm, numerics = isinstance(model, RBM), Numerics(precision)
+    is_custom = not isinstance(model, RBM)
+    find_ids = id_finder(lambda: model, batch_size) if is_custom else None
+    dataset, _ = as_dataset(
+        data, regression=loss is not None, seed=seed, own_module=is_custom, anew=True, find_ids=find_ids
+    )
+    is_rbm, numerics = isinstance(model, RBM), Numerics(precision)
     objective: Objective
     if isinstance(model, RBM):
         objective = contrastive_divergence(model, precision=precision)
@@ -89,7 +104,7 @@ def task(
         try_out(type(model).__name__, trained, dataset, numerics, loss)
         objective = back_propagation(trained, loss=loss, precision=precision)
     batch = batch_size or batch_size_of(data) or fitting_batch(len(dataset.train), comm.size)
-    dtype = numerics.patterns if rbm else numerics.weights
+    dtype = numerics.patterns if is_rbm else numerics.weights
     return Task(
         objective,
         Shard.of(dataset.train, comm, batch, seed, dtype),
@@ -97,33 +112,56 @@ def task(
         seed=supervised_seed(seed, comm.rank),
         name=TRAINING,
         monitor=monitor,
-        quantity="reconstruction error" if rbm else "loss",
+        quantity="reconstruction error" if is_rbm else "loss",
     )
 
 
 def simulated(workers: int) -> SimulatedWorld:
-    """A world of so many workers in this process: `simulated(4).run(program)` runs `program(comm)` on each.
+    """Create a group of simulated workers that take turns in this process.
+
+    Call `run(function)` on the result. It calls `function(comm)` once per worker, with that worker's `Communicator`,
+    and returns the results as a list in rank order. The same function can run on real processes with `anabranch.mpi`.
+
+    Args:
+        workers: Number of workers.
 
     Raises:
-        UsageError: fewer than one.
+        UsageError: `workers` is less than 1.
+
+    Example:
+        >>> import anabranch
+        >>> import torch
+        >>> def train(comm):
+        ...     model = torch.nn.Linear(64, 10)
+        ...     task = anabranch.task(model, "digits", comm, epochs=2)
+        ...     for step in anabranch.Averaging().run(task, comm):
+        ...         pass  # step.loss is the loss of this worker's minibatch
+        ...     return model
+        >>> first, second = anabranch.simulated(2).run(train)
+        >>> torch.equal(first.weight, second.weight)
+        True
     """
     return SimulatedWorld(workers)
 
 
 @cache
 def mpi() -> Communicator:
-    """The communicator of all ranks that mpirun or srun started, this process among them. Collective.
+    """Initialize MPI and return the communicator of all ranks that mpirun or srun started.
+
+    Every rank must call this function. Later calls return the same communicator. Pass it to `anabranch.task` and to a
+    strategy's `run` method.
 
     Raises:
-        UsageError: none were started, torchrun has started them, or the MPI library is not that of the mpirun.
+        UsageError: The script was not started by mpirun or srun, it was started by torchrun, or the MPI library does
+            not match the mpirun.
     """
     refuse_torchrun("python script.py")
-    started = joinable_ranks()
-    if not started:
+    rank_count = joinable_ranks()
+    if not rank_count:
         raise UsageError(
-            "no ranks were started, and a program that runs cannot start itself anew: start it by  "
+            "anabranch.mpi() found no MPI ranks and cannot launch them itself. Start the script with: "
             "mpirun -n 4 python script.py"
         )
-    from anabranch.comm.mpi import world as mpi_world  # starts MPI
+    from anabranch.comm.mpi import world as mpi_world  # this import initializes MPI
 
-    return mpi_world.join(started)
+    return mpi_world.join(rank_count)

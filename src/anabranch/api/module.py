@@ -1,4 +1,4 @@
-"""A program's own module as a run trains it: in place, and by other workers of the same process in copies."""
+"""Handling of the user's module during `fit`: dtype and device conversion, copies for workers, and broadcasting."""
 
 import copy
 import json
@@ -23,12 +23,6 @@ from anabranch.objectives import Loss
 from anabranch.objectives.numerics import Numerics
 from anabranch.objectives.sharing import share_module_tensors
 
-# A fallback for half-precision and mixed-dtype modules whose `forward` fails with the float32 weights of `fit`.
-#
-# Such a module has casts like `x.bfloat16()` in its code. Its weights stay in float32 as master copies, and are cast to
-# their own dtypes for each forward pass. The cast is differentiable, so the gradients arrive in float32.
-
-
 _HALF = {torch.float16, torch.bfloat16}
 
 
@@ -39,7 +33,7 @@ class _Casts(Enum):
 
 
 class _Choice:
-    """The casts that have worked, shared by the workers' copies of a module."""
+    """The level of casting that made `forward` succeed, shared by all workers' copies of a module."""
 
     def __init__(self) -> None:
         self.casts = _Casts.NOTHING
@@ -49,14 +43,19 @@ class _Choice:
 
 
 def own_dtype_fallback(module: nn.Module) -> AbstractContextManager[None]:
-    """Record the dtypes of `module` now. Within the returned context it computes in them if it fails otherwise."""
+    """Return a context in which `module` falls back to its current dtypes if `forward` fails with float32 weights.
+
+    A half-precision or mixed-dtype module may have casts like `x.bfloat16()` in its code, which clash with the float32
+    weights of `fit`. The weights then stay in float32 as master copies and are cast to their original dtypes for each
+    forward pass. The cast is differentiable, so the gradients arrive in float32.
+    """
     dtypes = {p.dtype for p in module.parameters() if p.is_floating_point()}
     needed = (dtypes & _HALF or len(dtypes) > 1) and not isinstance(module, torch.jit.ScriptModule)
     return _Forward(module).installed() if needed else nullcontext()
 
 
 class _Forward:
-    """Stands in for `module.forward`."""
+    """A replacement for `module.forward` that retries after a dtype error, with casts to the original dtypes."""
 
     def __init__(self, module: nn.Module) -> None:
         self.__wrapped__: Callable[..., Any] = module.forward
@@ -73,14 +72,14 @@ class _Forward:
 
     @contextmanager
     def installed(self) -> Iterator[None]:
-        """Be the module's `forward` within the context."""
+        """Replace the module's `forward` with this object within the context."""
         attributes = vars(self._module)
         previous = {name: value for name, value in attributes.items() if name == "forward"}
         attributes["forward"] = self
         try:
             yield
         finally:
-            self._end_backward()  # in case it has failed
+            self._end_backward()  # a failed backward pass leaves the cast tensors in place
             del attributes["forward"]
             attributes.update(previous)
 
@@ -119,7 +118,7 @@ class _Forward:
         return _cast(output, master)
 
     def _begin_backward(self, casts: list[Tensor], _: Tensor) -> None:
-        """Put the casts back, because activation checkpointing repeats parts of the forward pass."""
+        """Reinstall the cast tensors for the backward pass, where activation checkpointing reruns the forward pass."""
         if not self._displaced:
             self._displaced = [table[name] for table, name, _ in self._slots]
             self._assign(casts)
@@ -139,29 +138,30 @@ def _cast(values: Any, dtype: torch.dtype) -> Any:
 
 
 class WithLoss(nn.Module):
-    """`module`, which alone computes, and a loss whose parameters are trained with its own."""
+    """A container that makes the parameters of `loss` train with those of `module`. `forward` calls only `module`."""
 
     def __init__(self, module: nn.Module, loss: nn.Module) -> None:
         super().__init__()
         self.module, self.loss, self.training = module, loss, module.training
 
-    def forward(self, *places: Tensor, **names: Tensor) -> Any:
-        """What the module makes of its inputs."""
-        return self.module(*places, **names)
+    def forward(self, *args: Tensor, **kwargs: Tensor) -> Any:
+        return self.module(*args, **kwargs)
 
 
 def name_of(module: nn.Module) -> str:
-    """What a program knows it by."""
+    """Return the class name of the user's `module` for use in messages."""
     return f"{name_of(module.module)} with its loss" if isinstance(module, WithLoss) else type(module).__name__
 
 
 def learner(module: nn.Module, loss: Loss | None) -> nn.Module:
-    """What is trained: `module`, and with it the loss where that is a module with parameters that it has not."""
+    """Return `module`, wrapped together with `loss` if the loss has trainable parameters of its own."""
     if not isinstance(loss, nn.Module):
         return module
-    known = {id(parameter) for parameter in module.parameters()}
-    own = any(parameter.requires_grad and id(parameter) not in known for parameter in loss.parameters())
-    return WithLoss(module, loss) if own else module
+    module_ids = {id(parameter) for parameter in module.parameters()}
+    has_own_parameters = any(
+        parameter.requires_grad and id(parameter) not in module_ids for parameter in loss.parameters()
+    )
+    return WithLoss(module, loss) if has_own_parameters else module
 
 
 @contextmanager
@@ -169,15 +169,15 @@ def in_place(module: nn.Module, loss: Loss | None, numerics: Numerics) -> Iterat
     """Convert `module` and its loss to the dtype and device of `numerics` for training, and back afterwards.
 
     Parameters stay the same objects, because hooks and the user's optimizers refer to them. Afterwards they hold the
-    trained values in their original memory and dtype, and gradients and modes are as before. After a divergence the
-    whole module is as before.
+    trained values in their original memory and dtype, and their gradients and the training modes are restored. After a
+    divergence the module's entire original state is restored.
     """
-    parts = nn.ModuleList([module, *([loss] if isinstance(loss, nn.Module) else [])])
-    modes = [(part, part.training) for part in parts.modules()]
-    named = _tensors(parts, numerics.device)
-    before = {name: (tensor.data, tensor.grad if tensor.is_leaf else None) for name, tensor in named}
+    modules = nn.ModuleList([module, *([loss] if isinstance(loss, nn.Module) else [])])
+    modes = [(submodule, submodule.training) for submodule in modules.modules()]
+    named = _get_named_tensors(modules, numerics.device)
+    originals = {name: (tensor.data, tensor.grad if tensor.is_leaf else None) for name, tensor in named}
     tensors = [tensor for _, tensor in named]
-    aliases, structure, fallback = find_aliases(tensors), Structure(parts), own_dtype_fallback(module)
+    aliases, structure, fallback = find_aliases(tensors), Structure(modules), own_dtype_fallback(module)
     for tensor in tensors:
         tensor.grad = None
         dtype = numerics.weights if tensor.is_floating_point() else tensor.dtype
@@ -192,70 +192,71 @@ def in_place(module: nn.Module, loss: Loss | None, numerics: Numerics) -> Iterat
         structure.restore()
         raise
     finally:
-        _move_back(_tensors(parts, numerics.device), before, keep_values=not diverged)
-        for part, training in modes:
-            part.training = training
+        _move_back(_get_named_tensors(modules, numerics.device), originals, keep_values=not diverged)
+        for submodule, training in modes:
+            submodule.training = training
 
 
 def _move_back(
-    named: list[tuple[str, Tensor]], before: Mapping[str, tuple[Tensor, Tensor | None]], *, keep_values: bool
+    named: list[tuple[str, Tensor]], originals: Mapping[str, tuple[Tensor, Tensor | None]], *, keep_values: bool
 ) -> None:
-    first = next(iter(before.values()))[0] if before else None
+    first = next(iter(originals.values()))[0] if originals else None
     for name, tensor in named:
         trained = tensor.data
-        memory, gradient = before.get(name, (None, None))
+        memory, gradient = originals.get(name, (None, None))
         if memory is None or memory.shape != trained.shape:
             like = first if memory is None else memory  # a buffer that training has created or resized
             assert like is not None
             dtype = like.dtype if like.is_floating_point() and trained.is_floating_point() else trained.dtype
             memory = trained.to(like.device, dtype) if keep_values or memory is None else memory
-        elif (
-            keep_values and is_dense(memory) and not torch.equal(memory.to(trained), trained)
-        ):  # else copying would only round it
-            memory.copy_(trained)
+        elif keep_values and is_dense(memory) and not torch.equal(memory.to(trained), trained):
+            memory.copy_(trained)  # unchanged tensors are skipped, because the copy would only round them
         tensor.grad = None
         tensor.data, tensor.grad = memory, gradient
 
 
-def _tensors(module: nn.Module, device: torch.device) -> list[tuple[str, Tensor]]:
-    """Parameters and buffers, but for those that no run accepts."""
+def _get_named_tensors(module: nn.Module, device: torch.device) -> list[tuple[str, Tensor]]:
+    """Return the named parameters and buffers, except lazy ones and those on neither the CPU nor `device`."""
     tensors = [*module.named_parameters(), *module.named_buffers()]
-    places = ("cpu", device.type)
-    return [(name, tensor) for name, tensor in tensors if not is_lazy(tensor) and tensor.device.type in places]
+    device_types = ("cpu", device.type)
+    return [(name, tensor) for name, tensor in tensors if not is_lazy(tensor) and tensor.device.type in device_types]
 
 
 def share_module(comm: Communicator, module: nn.Module) -> None:
-    """Give `module` rank 0's parameters, buffers and extra state. Collective."""
+    """Broadcast the parameters, buffers and extra state of `module` from rank 0. Collective."""
     if any(map(is_lazy, module.parameters())):
         raise UsageError(
-            f"{name_of(module)} has lazy layers, whose shapes are not known yet: let it see a batch first."
+            f"{name_of(module)} has uninitialized lazy layers. Run one forward pass before training to initialize them."
         )
     entries = [[name, str(x.dtype), list(x.shape)] for name, x in module.named_parameters()]
     layout = json.dumps([entries, list(module.state_dict())])
     if share_text(comm, layout) != layout:
-        raise UsageError(f"{name_of(module)} has other tensors than rank 0's: make the same model on all ranks.")
-    comm.barrier()  # nothing is sent that does not fit
+        raise UsageError(
+            f"The tensors of {name_of(module)} differ from those on rank 0 in name, shape or dtype. Create the same "
+            "model on all ranks."
+        )
+    comm.barrier()  # no tensor is sent until every rank has passed the check
     share_module_tensors(comm, module)
 
 
 def replicas(module: nn.Module, loss: Loss | None, count: int) -> list[tuple[nn.Module, Loss | None]]:
-    """For each of `count` workers of one process a module and its loss: the first has the given ones, others copies."""
+    """Return `count` pairs (module, loss) for the workers of this process: the originals first, then deep copies."""
     workers, aliases = [(module, loss)], find_aliases(list(module.parameters()))
     for _ in range(count - 1):
-        copied, its_loss = _copied(module, loss)
+        copied, copied_loss = _copy_with_loss(module, loss)
         restore_aliases(list(copied.parameters()), aliases)
-        for parameter, twin in zip(module.parameters(), copied.parameters(), strict=True):
-            if not twin.is_leaf:  # TorchScript copies parameters with a graph
-                twin.detach_().requires_grad_(parameter.requires_grad)
-            for hook in (parameter._backward_hooks or {}).values():  # which deepcopy leaves out
-                twin.register_hook(hook)  # type: ignore[no-untyped-call]
+        for parameter, parameter_copy in zip(module.parameters(), copied.parameters(), strict=True):
+            if not parameter_copy.is_leaf:  # TorchScript copies parameters with a graph
+                parameter_copy.detach_().requires_grad_(parameter.requires_grad)
+            for hook in (parameter._backward_hooks or {}).values():  # deepcopy does not copy tensor hooks
+                parameter_copy.register_hook(hook)  # type: ignore[no-untyped-call]
             for hook in (getattr(parameter, "_post_accumulate_grad_hooks", None) or {}).values():
-                twin.register_post_accumulate_grad_hook(hook)  # type: ignore[no-untyped-call]
-        workers.append((copied, its_loss))
+                parameter_copy.register_post_accumulate_grad_hook(hook)  # type: ignore[no-untyped-call]
+        workers.append((copied, copied_loss))
     return workers
 
 
-def _copied(module: nn.Module, loss: Loss | None) -> tuple[nn.Module, Loss | None]:
+def _copy_with_loss(module: nn.Module, loss: Loss | None) -> tuple[nn.Module, Loss | None]:
     def memo() -> dict[int, Any]:
         """Copy the tensors that deepcopy rejects for having a graph, such as the weight of the `weight_norm` hook."""
         values = (x for part in module.modules() for x in (*vars(part).values(), *part.buffers(recurse=False)))
@@ -263,18 +264,19 @@ def _copied(module: nn.Module, loss: Loss | None) -> tuple[nn.Module, Loss | Non
 
     try:
         try:
-            return copy.deepcopy((module, loss), memo())  # together: a loss that holds the module holds its copy then
-        except Exception:  # a loss may hold what has no copies, such as an open file: then all share it
+            # Both are copied in one call, so that a loss that refers to the module then refers to the copy.
+            return copy.deepcopy((module, loss), memo())
+        except Exception:  # a loss that cannot be copied, such as one with an open file, is shared by all workers
             return copy.deepcopy(module, memo()), loss
     except Exception as error:  # a user's code may raise anything
         raise UsageError(
-            f"{name_of(module)} cannot be copied for a worker ({error}): make it one that deepcopy takes, or "
-            "start the workers by mpirun, where each trains its own."
+            f"Cannot copy {name_of(module)} for the other workers in this process ({error}). Make it support "
+            "copy.deepcopy, or use mpirun to run each worker in its own process."
         ) from error
 
 
-def trained_model(given: nn.Module | str, model: nn.Module, network: nn.Module | None) -> nn.Module:
-    """What the caller of `fit` gets: the module that was given, or what its name made; of a DBN its classifier."""
-    if isinstance(given, nn.Module) and not isinstance(given, DBN):
-        return given
+def trained_model(model_argument: nn.Module | str, model: nn.Module, network: nn.Module | None) -> nn.Module:
+    """Return the module for `Fit.model`: the user's module, the model built from a name, or a DBN's classifier."""
+    if isinstance(model_argument, nn.Module) and not isinstance(model_argument, DBN):
+        return model_argument
     return model if network is None else network

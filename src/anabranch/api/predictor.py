@@ -1,4 +1,4 @@
-"""A trained model at work on rows as their owner has them: of a run's folder, or of what `fit` has returned."""
+"""Prediction on new, unscaled data with a trained model and its fitted preprocessing."""
 
 import csv
 import io
@@ -34,23 +34,44 @@ from anabranch.utils.formatting import cell
 from anabranch.utils.notices import notice
 from anabranch.utils.torch_modes import default_modes, with_default_modes
 
-_FAR = 10.0  # times beyond the values of training, from where rows must be of another scale
+_SCALE_MISMATCH_FACTOR = (
+    10.0  # inputs whose magnitude differs from the training data by this factor are probably scaled differently
+)
 
 
 @dataclass(frozen=True, eq=False, repr=False)
 class Predictor:
-    """A trained model with all that was done to its data. `Predictor.load(folder)` gives that of a run.
+    """A trained model together with its fitted preprocessing, for making predictions on unscaled data.
 
-    Its methods take a data frame or a dict of columns, which are found by their names; an array, or a list of rows; or
-    the path of a file or of a folder of pictures. They raise `UsageError` or `DataError` where the rows do not fit.
+    Get one from `Fit.predictor`, or load one from a run directory with `Predictor.load`. It applies the categorical
+    encoding and scaling of training to new data, and returns predictions as the original class labels or target units.
+
+    The `rows` argument of the methods can be an array, a list of rows, a data frame or a dict of columns (matched by
+    name), or the path of a data file or of a folder of images. The methods raise `UsageError` or `DataError` if the
+    rows do not match the training data.
 
     Attributes:
-        model: from scaled inputs to logits, or to scaled targets; or a DBN that has not learnt from labels.
-        preparation: what was done to the data.
-        config: of the run.
-        inputs: how many the model takes.
-        classifies: whether the model's outputs stand for classes.
-        shape: in which a program's own module takes an example, if not as a row.
+        model: Module that maps scaled inputs to logits or scaled targets, or a deep belief network (DBN) that was
+            trained without labels.
+        preparation: Preprocessing that was fitted to the training data: scaling, encoding, and column and class names.
+        config: Configuration of the training run.
+        inputs: Number of input features of the model, or None if it is unknown.
+        classifies: Whether the model is a classifier.
+        shape: Shape of one example for a custom module, or None if the module takes flat rows.
+
+    Example:
+        >>> import tempfile
+        >>> import anabranch
+        >>> import numpy as np
+        >>> x = np.linspace(0, 100, 400).reshape(200, 2)
+        >>> y = np.where(x[:, 0] < 50, "low", "high")
+        >>> with tempfile.TemporaryDirectory() as run:
+        ...     _ = anabranch.fit("mlp:2-16-2", (x, y), epochs=10, out=run, progress=False)
+        ...     predictor = anabranch.Predictor.load(run)
+        >>> predictor.predict([[5, 5], [95, 95]]).tolist()
+        ['low', 'high']
+        >>> predictor.predict_proba([[5, 5]]).shape
+        (1, 2)
     """
 
     model: nn.Module
@@ -63,116 +84,171 @@ class Predictor:
     @classmethod
     @with_default_modes
     def load(cls, folder: str | os.PathLike[str]) -> Self:
-        """That of the finished run in `folder`."""
-        return cls.of(read_trained(Path(folder)))
+        """Load the model and preprocessing of the finished run in the run directory `folder`.
+
+        Raises:
+            UsageError: `folder` holds no finished run, or its model was passed to `fit` as a module, which cannot be
+                rebuilt from the directory. Use `Fit.predictor` in that case.
+        """
+        return cls.from_trained(read_trained(Path(folder)))
 
     @classmethod
-    def of(cls, trained: Trained) -> Self:
-        """That of a run that was read."""
-        noted, model = trained.folder.read_data_note(), trained.dbn if trained.network is None else trained.network
+    def from_trained(cls, trained: Trained) -> Self:
+        """Create a predictor from a finished run that has already been loaded."""
+        data_note, model = trained.folder.read_data_note(), trained.dbn if trained.network is None else trained.network
         assert model is not None
         try:
-            preparation = learnt(trained.config, noted)
+            preparation = learnt(trained.config, data_note)
         except UsageError as error:
             raise UsageError(
-                f"{trained.folder.path} has not noted how it scaled its data, and {trained.config.data.data} no longer "
-                "tells it: put them back, or use  anabranch evaluate  with --data, --scale and --predictions."
+                f"The run in {trained.folder.path} did not store its feature scaling, and its training data "
+                f"({trained.config.data.data}) is missing or has changed. Restore the data, or use anabranch evaluate "
+                "with --data, --scale and --predictions."
             ) from error
         classifies = trained.network is not None and not preparation.targets
-        return cls(model, preparation, trained.config, noted.sketch.features if noted else trained.inputs, classifies)
+        return cls(
+            model, preparation, trained.config, data_note.sketch.features if data_note else trained.inputs, classifies
+        )
+
+    of = from_trained  # deprecated
 
     def __repr__(self) -> str:
         return f"Predictor: {self.config.model.model}; {self.preparation.says}"
 
     @property
     def classes(self) -> Array:
-        """As the data had them, in the order of the columns of `predict_proba`."""
-        return _typed(self.class_names(self.config.model.description.outputs or len(self.preparation.class_names)))
+        """The class labels of the training data, in the order of the columns of `predict_proba`."""
+        return _parse_class_names(
+            self.class_names(self.config.model.description.outputs or len(self.preparation.class_names))
+        )
 
     def class_names(self, outputs: int) -> list[str]:
-        """Of so many outputs: a module may have some for classes that the data had not."""
+        """Return a class name for each of the model's `outputs`. An output without a class is named by its index."""
         names = self.preparation.class_names
         return [*names, *map(str, range(len(names), outputs))]
 
     def predict(self, rows: Any) -> Array:
-        """The likeliest class of each row, [n]; or the numbers of a regression, [n] or [n, outputs]."""
+        """Return the most likely class of each row, [n], or for a regression the predicted values.
+
+        Regression values are in the original units of the targets, [n] or [n, outputs].
+        """
         if isinstance(self.model, DBN):
-            raise UsageError("this model has not learnt from labels: use transform, or train it with some.")
+            raise UsageError(
+                "This model was trained without labels, so it cannot predict. Use transform to get its hidden "
+                "activations, or train it with labels."
+            )
         if self.classifies:
-            with (
-                speaking_python(),
-                default_modes(self._weight.device.type),
-            ):  # batch by batch: the probabilities of all rows may not fit into memory
-                best = [(out.argmax(1), out.shape[1]) for part in self.contents(rows) for out in self._outputs(part)]
+            # The argmax is taken per batch, because the probabilities of all rows may not fit in memory.
+            with speaking_python(), default_modes(self._weight.device.type):
+                best = [
+                    (out.argmax(1), out.shape[1]) for part in self.read_chunks(rows) for out in self._iter_outputs(part)
+                ]
             indices = torch.cat([index for index, _ in best]).numpy()
-            return np.asarray(_typed(self.class_names(best[0][1]))[indices])
-        outputs = self._all(rows)
+            return np.asarray(_parse_class_names(self.class_names(best[0][1]))[indices])
+        outputs = self._compute_outputs(rows)
         return outputs[:, 0] if outputs.shape[1:] == (1,) else outputs
 
     def predict_proba(self, rows: Any) -> Array:
-        """The probability of each of `classes`, [n, classes]."""
+        """Return the class probabilities of each row, [n, classes], in the order of `classes`."""
         if not self.classifies:
-            raise UsageError("this model tells no classes apart: use predict, or transform.")
-        return self._all(rows)
+            raise UsageError("This model is not a classifier, so it has no probabilities. Use predict or transform.")
+        return self._compute_outputs(rows)
 
     def transform(self, rows: Any) -> Array:
-        """The activities of the last hidden layer, [n, units]."""
+        """Return the activations of the last hidden layer, [n, units]. The model must be a `Sequential` or a DBN."""
         if not isinstance(self.model, DBN | nn.Sequential):
-            raise UsageError("only a torch.nn.Sequential tells which its last hidden layer is: call that yourself.")
+            raise UsageError(
+                "transform cannot find the last hidden layer of a model that is not a torch.nn.Sequential. Call that "
+                "layer of your module directly."
+            )
         hidden = self.model if isinstance(self.model, DBN) else nn.Sequential(*list(self.model)[:-1])
-        return replace(self, model=hidden, classifies=False, preparation=replace(self.preparation, targets=None))._all(
-            rows
+        encoder = replace(self, model=hidden, classifies=False, preparation=replace(self.preparation, targets=None))
+        return encoder._compute_outputs(rows)
+
+    def predict_chunks(self, rows: Any) -> Iterator[tuple[Content, Array]]:
+        """Yield each chunk of `rows` with the model's outputs for it, for data that is too large to process at once.
+
+        The outputs are class probabilities, regression values, or the top layer's activations of a DBN.
+        """
+        for content in self.read_chunks(rows):
+            yield content, torch.cat(list(self._iter_outputs(content))).numpy()
+
+    parts = predict_chunks  # deprecated
+
+    def read_chunks(self, rows: Any, *, allow_missing: bool = False) -> Iterator[Content]:
+        """Read `rows` and yield them in chunks, without preprocessing.
+
+        Args:
+            rows: Data in any format that `predict` accepts.
+            allow_missing: Whether any column may have missing values, even if it had none in training.
+        """
+        preparation, reading = self.preparation, self.config.reading
+        encoding = preparation.encoding or ((Column(""),) if allow_missing else ())
+        schema = Schema(
+            preparation.columns, preparation.label_column, encoding, tuple(reading["ignore"]), width=self._width
         )
-
-    def parts(self, rows: Any) -> Iterator[tuple[Content, Array]]:
-        """Some of the rows at a time, with their probabilities, numbers or hidden activities."""
-        for content in self.contents(rows):
-            yield content, torch.cat(list(self._outputs(content))).numpy()
-
-    def contents(self, rows: Any, *, gaps: bool = False) -> Iterator[Content]:
-        """Some of the rows at a time, as they were read; with `gaps` any cell may be empty."""
-        known, reading = self.preparation, self.config.reading
-        encoding = known.encoding or ((Column(""),) if gaps else ())
-        schema = Schema(known.columns, known.label_column, encoding, tuple(reading["ignore"]), width=self._width)
-        said = set[str]()
+        reported = set[str]()
         for content in in_parts(rows, reading["labels"], schema, reading["header"]):
-            for sentence in (one for one in content.notes if one not in said):
-                said.add(sentence)
-                notice(sentence)
+            for message in (note for note in content.notes if note not in reported):
+                reported.add(message)
+                notice(message)
             yield content
 
-    def _all(self, rows: Any) -> Array:
-        with speaking_python(), default_modes(self._weight.device.type):
-            return np.concatenate([found for _, found in self.parts(rows)])
+    def contents(self, rows: Any, *, gaps: bool = False) -> Iterator[Content]:  # deprecated
+        """Read `rows` in chunks. This is the deprecated name of `read_chunks`."""
+        return self.read_chunks(rows, allow_missing=gaps)
 
-    def examples(self, content: Content, *, drawn: bool = False) -> Examples:
-        """The model's inputs for rows that were read; unless `drawn`, probabilities stand for sampled binary ones."""
+    def _compute_outputs(self, rows: Any) -> Array:
+        with speaking_python(), default_modes(self._weight.device.type):
+            return np.concatenate([outputs for _, outputs in self.predict_chunks(rows)])
+
+    def preprocess(self, content: Content, *, sample_binary: bool = False) -> Examples:
+        """Encode and scale a chunk from `read_chunks`, and return it as inputs for the model.
+
+        Args:
+            content: Chunk of unscaled rows.
+            sample_binary: Whether to sample binary inputs for a model that was trained with `binarise="sampled"`.
+                Otherwise their probabilities are used.
+        """
         x = content.x[:, None] if self.shape == () and content.x.ndim == 1 else content.x
-        known, width, examples = self.preparation, self._width, Examples(feature_tensor(x, "the rows")[0])
+        preparation, width, examples = self.preparation, self._width, Examples(feature_tensor(x, "the rows")[0])
         if pictures := pictures_of(self.model):
             check_taken(image_of(content.x), pictures, "the new data")
         if width not in (None, examples.width):
-            raise UsageError(f"the model has learnt from {width} features, not {examples.width}: give data like those.")
-        if known.encoding:
-            examples = encoded(examples, content.words or {}, known.encoding)
+            raise UsageError(
+                f"The data has {examples.width} features, but the model was trained on {width}. Pass the same features "
+                "as in training."
+            )
+        if preparation.encoding:
+            examples = encoded(examples, content.words or {}, preparation.encoding)
         check_finite(examples.features, None, "the new data")
-        if span := known.scaling.span:
-            largest, then = float(examples.features.float().abs().max()), max(map(abs, span))
-            if largest > _FAR * then or (known.kind != "table" and 0 < largest < then / _FAR):
-                notice(f"these values reach {largest:.1g}, those of training {then:g}: give them as training got them.")
-        scaling = known.scaling if drawn or known.scaling.binary != "sampled" else replace(known.scaling, binary=None)
+        if span := preparation.scaling.span:
+            largest, training_max = float(examples.features.float().abs().max()), max(map(abs, span))
+            if largest > _SCALE_MISMATCH_FACTOR * training_max or (
+                preparation.kind != "table" and 0 < largest < training_max / _SCALE_MISMATCH_FACTOR
+            ):
+                notice(
+                    f"The new data has values up to {largest:.1g}, but the training data had values up to "
+                    f"{training_max:g}. Pass it in the same units as the training data."
+                )
+        keep_binary = sample_binary or preparation.scaling.binary != "sampled"
+        scaling = preparation.scaling if keep_binary else replace(preparation.scaling, binary=None)
         examples = scaling.apply(examples, self.config.training.kept)
         examples = replace(examples, max_batch=evaluation_batch_size(self.config))
         if self.shape is not None or self.config.model.description.layered:
             return replace(examples, shape=self.shape)
         return replace(examples, shape=shape_taken(self.model, examples, image_of(content.x), self._weight.dtype))
 
-    def _outputs(self, content: Content) -> Iterator[Tensor]:
-        for batch in evaluation_batches(self.examples(content), self._weight.dtype):
-            yield self._output(batch.x)
+    def examples(self, content: Content, *, drawn: bool = False) -> Examples:  # deprecated
+        """Encode and scale a chunk of rows. This is the deprecated name of `preprocess`."""
+        return self.preprocess(content, sample_binary=drawn)
+
+    def _iter_outputs(self, content: Content) -> Iterator[Tensor]:
+        for batch in evaluation_batches(self.preprocess(content), self._weight.dtype):
+            yield self._forward(batch.x)
 
     @torch.no_grad()
-    def _output(self, x: Tensor) -> Tensor:
+    def _forward(self, x: Tensor) -> Tensor:
         with eval_mode(self.model):
             outputs: Tensor = self.model(x.to(self._weight.device)).cpu()
         if self.classifies:
@@ -192,46 +268,46 @@ class Predictor:
         return next(self.model.parameters())
 
 
-def _typed(names: list[str]) -> Array:
-    """Whole numbers and truth values as such."""
+def _parse_class_names(names: list[str]) -> Array:
+    """Convert class names to an array of booleans or integers if they all parse as such, or else of strings."""
     if set(names) <= {"False", "True"}:
         return np.array([name == "True" for name in names])
     return np.array(names).astype(np.int64 if all(name.removeprefix("-").isdecimal() for name in names) else np.str_)
 
 
-HEADS = ("row", "class", "probability")
-MOST_CLASSES = 1000  # whose probabilities are all written
+BASE_COLUMNS = ("row", "class", "probability")
+MAX_PROBABILITY_COLUMNS = 1000  # with more classes, the per-class probability columns are omitted
 
 
 def write_predictions(predictor: Predictor, data: str, file: TextIO) -> int:
-    """Write a line of CSV for each row of `data`, part by part; how many there were."""
-    count, labelled = 0, False
-    for content, found in predictor.parts(data):
+    """Write the predictions for the file or folder `data` to `file` as CSV, and return the number of rows."""
+    count, has_labels = 0, False
+    for content, outputs in predictor.predict_chunks(data):
         assert content.origin is not None
-        labelled = labelled if count else content.y is not None
-        columns = {str(content.origin.kind): _texts(content.origin.places)}
-        if labelled:
-            columns["label"] = _texts(np.full(len(found), "") if content.y is None else content.y)
+        has_labels = has_labels if count else content.y is not None
+        columns = {str(content.origin.kind): _make_text_column(content.origin.places)}
+        if has_labels:
+            columns["label"] = _make_text_column(np.full(len(outputs), "") if content.y is None else content.y)
         if predictor.classifies:
-            names = predictor.class_names(found.shape[1])
-            columns["class"] = "%s", np.array(list(map(cell, names)), object)[found.argmax(1)].tolist()
-            columns["probability"] = "%.6f", found.max(1).tolist()
-            for name, chances in zip(names, found.T, strict=True) if len(names) <= MOST_CLASSES else ():
-                columns[f"probability of {name}" if name in columns else name] = "%.6f", chances.tolist()
+            names = predictor.class_names(outputs.shape[1])
+            columns["class"] = "%s", np.array(list(map(cell, names)), object)[outputs.argmax(1)].tolist()
+            columns["probability"] = "%.6f", outputs.max(1).tolist()
+            for name, probs in zip(names, outputs.T, strict=True) if len(names) <= MAX_PROBABILITY_COLUMNS else ():
+                columns[f"probability of {name}" if name in columns else name] = "%.6f", probs.tolist()
         else:
-            kind, form = ("unit", "%.9g") if isinstance(predictor.model, DBN) else ("prediction", "%.15g")
-            for number, values in enumerate(found.T, 1):
-                columns[f"{kind} {number}" if found.shape[1] > 1 else kind] = form, values.tolist()
+            kind, field_format = ("unit", "%.9g") if isinstance(predictor.model, DBN) else ("prediction", "%.15g")
+            for number, values in enumerate(outputs.T, 1):
+                columns[f"{kind} {number}" if outputs.shape[1] > 1 else kind] = field_format, values.tolist()
         if not count:
             file.write(",".join(map(cell, columns)) + "\n")
-        forms, cells = zip(*columns.values(), strict=True)
-        line = ",".join(forms) + "\n"  # several times as fast as a writer of CSV, which looks at every cell
-        file.write("".join([line % row for row in zip(*cells, strict=True)]))
-        count += len(found)
+        formats, fields = zip(*columns.values(), strict=True)
+        line = ",".join(formats) + "\n"  # several times faster than csv.writer, which inspects every field
+        file.write("".join([line % row for row in zip(*fields, strict=True)]))
+        count += len(outputs)
     return count
 
 
-def _texts(values: Array) -> tuple[str, list[Any]]:
+def _make_text_column(values: Array) -> tuple[str, list[Any]]:
     return "%s", values.tolist() if values.dtype.kind in "biuf" else list(map(cache(cell), map(str, values.tolist())))
 
 
@@ -243,34 +319,37 @@ def predictions(
     outputs: Outputs,
     origin: Origin | None = None,
 ) -> str:
-    """A line of CSV for each example: its row, counted from 0, its likeliest class, and that class's probability.
+    """Return a classifier's predictions as CSV text, with one line per example.
 
-    Behind these are where it is stored and its own class, as far as they are known, and the probability of each class,
-    unless there are more than `MOST_CLASSES`.
+    The first columns are the row index (from 0), the most likely class and its probability. The example's location and
+    true label follow if they are known. The last columns are the probabilities of all classes, unless there are more
+    than `MAX_PROBABILITY_COLUMNS`.
 
     Args:
-        network: [batch, features] to logits [batch, classes].
-        batches: examples, with labels or without.
-        names: of the classes.
-        outputs: what the logits are of.
-        origin: of the examples.
+        network: Module that maps [batch, features] to logits [batch, classes].
+        batches: Examples, with or without labels.
+        names: Class names.
+        outputs: Kind of output layer, which determines whether softmax or sigmoid converts the logits.
+        origin: Location of each example in its source file or folder.
     """
     text, row = io.StringIO(), 0
     table = csv.writer(text, lineterminator="\n")
-    every = names if len(names) <= MOST_CLASSES else ()
-    places = [] if origin is None else origin.places.tolist()
+    probability_names = names if len(names) <= MAX_PROBABILITY_COLUMNS else ()
+    locations = [] if origin is None else origin.places.tolist()
     with evaluating(network):
         for batch in batches:
             if not row:
-                known = [*([origin.kind] if origin else []), *(["label"] if batch.y is not None else [])]
-                heads = [*HEADS, *known]
-                table.writerow([*heads, *(f"probability of {name}" if name in heads else name for name in every)])
+                extra = [*([origin.kind] if origin else []), *(["label"] if batch.y is not None else [])]
+                header = [*BASE_COLUMNS, *extra]
+                table.writerow(
+                    [*header, *(f"probability of {name}" if name in header else name for name in probability_names)]
+                )
             logits = network(batch.x).double()
-            chances = logits.softmax(1) if outputs == "softmax" else logits.sigmoid()
+            probs = logits.softmax(1) if outputs == "softmax" else logits.sigmoid()
             labels = [] if batch.y is None else batch.y.tolist()
-            for at, (number, each) in enumerate(zip(chances.argmax(1).tolist(), chances.tolist(), strict=True)):
-                known = [*places[row : row + 1], *(names[label] for label in labels[at : at + 1])]
-                written = (f"{chance:.6f}" for chance in each[: len(every)])
-                table.writerow((row, names[number], f"{each[number]:.6f}", *known, *written))
+            for index, (best, row_probs) in enumerate(zip(probs.argmax(1).tolist(), probs.tolist(), strict=True)):
+                extra = [*locations[row : row + 1], *(names[label] for label in labels[index : index + 1])]
+                formatted = (f"{prob:.6f}" for prob in row_probs[: len(probability_names)])
+                table.writerow((row, names[best], f"{row_probs[best]:.6f}", *extra, *formatted))
                 row += 1
     return text.getvalue()

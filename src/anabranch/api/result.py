@@ -1,4 +1,4 @@
-"""What `fit` returns: how it is put together while a run goes on, and shown."""
+"""The result of `fit`: the `Fit` class, the callback that records its history, and its text and HTML forms."""
 
 import dataclasses
 from collections.abc import Sequence
@@ -25,7 +25,7 @@ _SVG = (
     '<path d="M{left} {top}V{bottom}H{right}" stroke-opacity="0.4"/>'
     '<polyline points="{points}" stroke-width="2" stroke-linejoin="round"/>{dots}</svg>'
 )
-_PAGE = (
+_HTML = (
     '<div style="max-width: 60em"><div>{text}</div><figure style="margin: 0.5em 0">{curve}'
     "<figcaption><small>{caption}</small></figcaption></figure></div>"
 )
@@ -33,17 +33,22 @@ _PAGE = (
 
 @dataclass(frozen=True)
 class Fit:
-    """A trained model, and how it became one. On MPI every rank has the same.
+    """The result of `anabranch.fit`: the trained model, its training history and its test results.
+
+    In a multi-process run every rank gets the same result. Most runs have a single training phase, or task. A deep
+    belief network (DBN) has one for each layer and one for fine-tuning.
 
     Attributes:
-        model: what was given to `fit`, with the weights that were learnt; or what its name stands for. Of a deep belief
-            network that was fine-tuned, the classifier.
-        epochs: of all tasks, in order; of this call, where a run was resumed.
-        workers: what each rank did: examples, seconds of work and of waiting, on a cluster in virtual time.
-        summary: what `anabranch train` writes to summary.json; and "test_loss", where `fit` was given a loss.
-        virtual_seconds: of all workers, on a simulated cluster; None elsewhere.
-        interrupted: whether Ctrl-C has ended it early.
-        predictor: `model` with what was done to its data; `predict`, `predict_proba` and `transform` are its methods.
+        model: The trained module: the one passed to `fit`, or the one built from a model name. For a fine-tuned DBN it
+            is the classifier.
+        epochs: Results of every epoch of every phase, in order. After a resume, only the epochs of this call.
+        workers: Each rank's total number of examples, working time and waiting time. On a simulated cluster the times
+            are simulated.
+        summary: The contents of the run's summary.json. It includes "test_loss" if `fit` was passed a `loss`.
+        virtual_seconds: Simulated duration of the run, or None if `fit` was passed no `cluster`.
+        interrupted: Whether Ctrl-C ended training early.
+        predictor: `model` together with its fitted preprocessing, which `predict`, `predict_proba` and `transform` use.
+            None if the module takes several inputs or the batches of a `collate_fn`.
     """
 
     model: nn.Module
@@ -55,98 +60,107 @@ class Fit:
     predictor: Predictor | None = field(default=None, compare=False)
 
     def predict(self, rows: Any) -> Array:
-        """The classes or numbers for `rows` as training got them: see `Predictor`."""
+        """Return the predicted class or regression values of each row, [n] or [n, outputs].
+
+        Pass `rows` unscaled, like the data that `fit` received. `Predictor` lists the accepted formats.
+        """
         return self._predictor.predict(rows)
 
     def predict_proba(self, rows: Any) -> Array:
-        """The probability of each of `classes`, [n, classes]."""
+        """Return the class probabilities of the unscaled `rows`, [n, classes], in the order of `classes`."""
         return self._predictor.predict_proba(rows)
 
     def transform(self, rows: Any) -> Array:
-        """The activities of the last hidden layer, [n, units]."""
+        """Return the activations of the last hidden layer for the unscaled `rows`, [n, units]."""
         return self._predictor.transform(rows)
 
     @property
     def density(self) -> Density:
-        """The RBMs as a model of the data: likelihoods, missing values, samples."""
+        """The trained RBMs as a generative model, for computing likelihoods, imputing missing values and sampling."""
         return Density(self._predictor)
 
     @property
     def classes(self) -> Array:
-        """As the data had them."""
+        """The class labels of the training data, in the order of the columns of `predict_proba`."""
         return self._predictor.classes
 
     @property
     def _predictor(self) -> Predictor:
         if self.predictor is None:
             raise UsageError(
-                "this module takes several inputs, or what a collate_fn makes, unscaled: call it yourself."
+                "Prediction is not available for a module that takes several inputs or the batches of a collate_fn. "
+                "Call the module directly. Its inputs were not scaled in training."
             )
         return self.predictor
 
     def __repr__(self) -> str:
-        return as_text(self)
+        return format_text(self)
 
     def _repr_html_(self) -> str:
-        return as_html(self)
+        return format_html(self)
 
     @property
     def losses(self) -> tuple[float, ...]:
-        """Mean training loss of each epoch of the last task."""
-        return tuple(epoch.loss for epoch in self._last)
+        """Mean training loss of each epoch of the last training phase."""
+        return tuple(epoch.loss for epoch in self._last_task_epochs)
 
     @property
     def errors(self) -> tuple[float, ...]:
-        """What the stopping criterion watched, of each epoch of the last task."""
-        return tuple(epoch.error for epoch in self._last)
+        """The value that the stopping criterion monitored in each epoch of the last training phase.
+
+        `Epoch.quantity` names it. With early stopping it is the validation loss.
+        """
+        return tuple(epoch.error for epoch in self._last_task_epochs)
 
     @property
     def test_error(self) -> float | None:
-        """The fraction of test examples that are classified wrongly; None where there are no classes."""
-        found: float | None = self.summary["test_error"]
-        return found
+        """The fraction of misclassified test examples, or None if the model is not a classifier."""
+        error: float | None = self.summary["test_error"]
+        return error
 
     @property
     def test_loss(self) -> float | None:
-        """The loss that was given, of the test examples; None where none was, or where it cannot take them."""
+        """The value of `fit`'s `loss` on the test set, or None if no loss was passed or it could not be computed."""
         return self.summary.get("test_loss")
 
     @property
     def metrics(self) -> dict[str, float | None]:
-        """Those that were given, of the test part; None of one that is no number, or cannot take the examples."""
+        """The values of `fit`'s `metrics` on the test set, by name. A metric that failed or is not a number is None."""
         return dict(self.summary.get("metrics", {}))
 
     @property
-    def read(self) -> str | None:
-        """What was read: examples, features, how they were scaled, and what the classes are called."""
-        found: str | None = self.summary.get("read")
-        return found
+    def data_description(self) -> str | None:
+        """A one-line description of the data: the numbers of examples and features, the scaling and the class names."""
+        description: str | None = self.summary.get("read")
+        return description
+
+    read = data_description  # deprecated
 
     @property
     def seconds(self) -> float:
-        """Wall-clock seconds of training."""
+        """Wall-clock training time in seconds."""
         return float(self.summary["seconds"])
 
     @property
-    def _last(self) -> Sequence[Epoch]:
+    def _last_task_epochs(self) -> Sequence[Epoch]:
         return [epoch for epoch in self.epochs if epoch.task == self.epochs[-1].task]
 
 
 class History(Callback):
-    """A callback that keeps the epochs of a run, and each rank's total throughput."""
+    """A callback that records the epochs of a run and each rank's total throughput."""
 
     def __init__(self) -> None:
         self.epochs: list[Epoch] = []
         self.workers: dict[int, Throughput] = {}
 
     def on_epoch(self, epoch: Epoch) -> None:
-        """Keep the epoch, and add its throughput to each rank's total."""
+        """Record the epoch, and add its throughput to each rank's total."""
         self.epochs.append(dataclasses.replace(epoch, workers=()))
         for worker in epoch.workers:
-            self.workers[worker.rank] = _sum(self.workers.get(worker.rank), worker)
+            self.workers[worker.rank] = _add_throughput(self.workers.get(worker.rank), worker)
 
     def as_json(self) -> dict[str, Any]:
-        """For the other ranks."""
+        """Return the history as JSON-serializable values, to be sent to the other ranks."""
         return {
             "epochs": [dataclasses.asdict(epoch) for epoch in self.epochs],
             "workers": [dataclasses.asdict(self.workers[rank]) for rank in sorted(self.workers)],
@@ -158,67 +172,71 @@ def fit_of(
     history: dict[str, Any],
     summary: dict[str, Any],
     predictor: Predictor | None,
-    virtual: float | None = None,
+    virtual_seconds: float | None = None,
 ) -> Fit:
-    """From what `History.as_json` gave."""
+    """Build a `Fit` from a trained model and the `history` that `History.as_json` returned."""
     epochs = tuple(Epoch(**epoch | {"workers": ()}) for epoch in history["epochs"])
     return Fit(
-        model, epochs, tuple(Throughput(**one) for one in history["workers"]), summary, virtual, predictor=predictor
+        model,
+        epochs,
+        tuple(Throughput(**worker) for worker in history["workers"]),
+        summary,
+        virtual_seconds,
+        predictor=predictor,
     )
 
 
-def _sum(before: Throughput | None, one: Throughput) -> Throughput:
-    if before is None:
-        return one
-    waiting = None if one.waiting is None else (before.waiting or 0.0) + one.waiting
-    return Throughput(one.rank, before.examples + one.examples, before.working + one.working, waiting)
+def _add_throughput(total: Throughput | None, increment: Throughput) -> Throughput:
+    if total is None:
+        return increment
+    waiting = None if increment.waiting is None else (total.waiting or 0.0) + increment.waiting
+    return Throughput(increment.rank, total.examples + increment.examples, total.working + increment.working, waiting)
 
 
-def as_text(fit: Fit) -> str:
-    """What a person wants to know: how good it is, how long it took and whose work it was, and what was read."""
+def format_text(fit: Fit) -> str:
+    """Summarize `fit` in one line: test results, training time, workers and data."""
     epochs = counted(len(fit.epochs), "epoch")
     stopped = ", stopped by Ctrl-C" if fit.interrupted else ""
-    number, strategy = fit.summary["workers"], fit.summary["strategy"]
-    workers = counted(number, "worker") + (f" ({strategy})" if number > 1 else "")
-    virtual = "" if fit.virtual_seconds is None else f", {fit.virtual_seconds:.4g} s in virtual time"
-    read = f"; {fit.read}" if fit.read else ""
-    more = "".join(
-        f", {name} {'no number' if value is None else f'{value:.4g}'}" for name, value in fit.metrics.items()
-    )
-    return f"Fit: {_quality(fit)}{more}; {epochs} in {fit.seconds:.1f} s{virtual}{stopped}; {workers}{read}"
+    worker_count, strategy = fit.summary["workers"], fit.summary["strategy"]
+    workers = counted(worker_count, "worker") + (f" ({strategy})" if worker_count > 1 else "")
+    virtual = "" if fit.virtual_seconds is None else f", {fit.virtual_seconds:.4g} s of simulated time"
+    description = f"; {fit.data_description}" if fit.data_description else ""
+    metrics = "".join(f", {name} {'n/a' if value is None else f'{value:.4g}'}" for name, value in fit.metrics.items())
+    quality = _format_quality(fit)
+    return f"Fit: {quality}{metrics}; {epochs} in {fit.seconds:.1f} s{virtual}{stopped}; {workers}{description}"
 
 
-def as_html(fit: Fit) -> str:
-    """The same with the curve of the last task, in the colours of the notebook around it."""
+def format_html(fit: Fit) -> str:
+    """Render `fit` for a notebook: the one-line summary and the learning curve of the last training phase."""
     if not fit.epochs:
-        return f"<div>{escape(as_text(fit))}</div>"
+        return f"<div>{escape(format_text(fit))}</div>"
     last, errors = fit.epochs[-1], fit.errors
     first = last.number - len(errors) + 1
     caption = f"{last.task}: {last.quantity} {errors[0]:.4g} in epoch {first}, {errors[-1]:.4g} in epoch {last.number}"
-    return _PAGE.format(text=escape(as_text(fit)), curve=_curve(errors, caption), caption=escape(caption))
+    return _HTML.format(text=escape(format_text(fit)), curve=_render_curve(errors, caption), caption=escape(caption))
 
 
-def _quality(fit: Fit) -> str:
+def _format_quality(fit: Fit) -> str:
     if fit.test_error is None and answer(fit.summary):
         return answer(fit.summary)
     if fit.test_error is not None:
         return f"{fit.summary['measured_on']} error {fit.test_error:.2%}"
     if fit.test_loss is not None:
         return f"test loss {fit.test_loss:.4g}"
-    return f"{fit.epochs[-1].quantity} {fit.errors[-1]:.4g}" if fit.epochs else "trained before"
+    return f"{fit.epochs[-1].quantity} {fit.errors[-1]:.4g}" if fit.epochs else "already trained"
 
 
-def _curve(values: Sequence[float], title: str) -> str:
+def _render_curve(values: Sequence[float], title: str) -> str:
     low, high = min(values), max(values)
-    across, up = _WIDTH - 2 * _MARGIN, _HEIGHT - 2 * _MARGIN
-    places = [
+    plot_width, plot_height = _WIDTH - 2 * _MARGIN, _HEIGHT - 2 * _MARGIN
+    points = [
         (
-            _MARGIN + across * number / max(len(values) - 1, 1),
-            _MARGIN + up * (high - value) / ((high - low) or 1.0),
+            _MARGIN + plot_width * index / max(len(values) - 1, 1),
+            _MARGIN + plot_height * (high - value) / ((high - low) or 1.0),
         )
-        for number, value in enumerate(values)
+        for index, value in enumerate(values)
     ]
-    x, y = places[-1]
+    x, y = points[-1]
     return _SVG.format(
         width=_WIDTH,
         height=_HEIGHT,
@@ -227,6 +245,6 @@ def _curve(values: Sequence[float], title: str) -> str:
         top=_MARGIN / 2,
         bottom=_HEIGHT - _MARGIN / 2,
         right=_WIDTH - _MARGIN / 2,
-        points=" ".join(f"{x:.1f},{y:.1f}" for x, y in places),
+        points=" ".join(f"{x:.1f},{y:.1f}" for x, y in points),
         dots=f'<circle cx="{x:.1f}" cy="{y:.1f}" r="3" fill="currentColor"/>',
     )

@@ -1,18 +1,18 @@
-"""Pictures from a deep belief network: Gibbs sampling in one of its RBMs, then one pass down to the input.
+"""Sampling of images from a deep belief network: Gibbs sampling in one RBM, then one pass down to the input layer.
 
-Hinton, Osindero & Teh 2006 give the top RBM one label unit a class, train it with the labels, and sample a class by
-keeping its unit on while the chain runs. Here the RBMs were trained without labels, as in De Filippo De Grazia et al.
-2012, so the label units come afterwards, on the hidden layer of an RBM that stays as it is:
+Hinton, Osindero & Teh 2006 give the top RBM one label unit per class, train it with the labels, and sample a class by
+clamping its unit while the chain runs. Here the RBMs were trained without labels, as in De Filippo De Grazia et al.
+2012, so the label units are added afterwards, to the hidden layer of a frozen RBM:
 
     E(v, h, y) = E(v, h) - h·U_y             U [classes, hidden]: an RBM whose hidden biases are b + U_y for class y
     ∂ log p(v | y) / ∂U_y = E[h | v, y] - E[h | y]
 
-The second expectation is of the model: U is learnt by persistent contrastive divergence (Tieleman 2008), with chains
-of its own for each class that begin at its examples, until clamped chains turn the hidden units on as often as the
-examples of the class do.
+The second expectation is under the model, so U is learned by persistent contrastive divergence (Tieleman 2008). Each
+class has its own chains, which start at its examples. At convergence the clamped chains activate each hidden unit as
+often as the examples of the class do.
 
-Deviation: Hinton et al. learn all weights of the top RBM together, by CD-1. With the other weights fixed CD-1 teaches
-U nothing: the reconstruction of a pattern has the pattern's class, whatever U is.
+Deviation: Hinton et al. learn all weights of the top RBM together, by CD-1. With the other weights frozen, CD-1 cannot
+learn U, because the reconstruction of an example has that example's class regardless of U.
 """
 
 import io
@@ -41,16 +41,16 @@ from anabranch.utils.status import logger
 from anabranch.utils.tensorfile import tensor_bytes
 
 Course = Callable[[range], Iterable[int]]
-"""Passes on the numbers of the steps, and may tell how far they are."""
+"""A wrapper around a range of steps that may report progress, like tqdm."""
 
 LEARNING_STEPS = 1000
-CHAINS = 50  # of each class
-RATE = 1.0  # at the start; it falls linearly to 0
-REFRESH = 10  # steps for which E[h | v, y] is taken to stay as it is
+CHAINS_PER_CLASS = 50  # persistent chains per class
+LEARNING_RATE = 1.0  # initial learning rate, which decays linearly to 0
+REFRESH_INTERVAL = 10  # steps between two recomputations of E[h | v, y]
 
-GAP = 1  # pixels between tiles, before they are enlarged
-GREY = 0.5  # of the gaps
-SIDE = 900  # pixels that the longer side of a mosaic should have
+TILE_SPACING = 1  # pixels between tiles, before the image is enlarged
+GREY = 0.5  # brightness of the space between tiles
+TARGET_SIDE = 900  # target length in pixels of the longer side of a mosaic
 
 
 @torch.no_grad()
@@ -62,29 +62,31 @@ def learn_label_weights(
     steps: int = LEARNING_STEPS,
     course: Course = iter,
 ) -> Tensor:
-    """The weights U [classes, hidden] between label units and the hidden units of `rbm`, which is left as it is.
+    """Learn the weights U [classes, hidden] between new label units and the hidden units of the frozen `rbm`.
 
     Args:
-        rbm: trained without labels.
-        patterns: visible activities [n, visible] of the examples of each class, one at least.
-        generator: source of all randomness.
-        steps: of learning.
-        course: of the steps.
+        rbm: RBM that was trained without labels.
+        patterns: For each class, the visible activations [n, visible] of at least one example.
+        generator: Source of all randomness.
+        steps: Number of updates.
+        progress: Wrapper around the range of steps that reports progress.
     """
     classes = len(patterns)
-    sizes = torch.tensor([len(own) for own in patterns])
-    owner = torch.arange(classes).repeat_interleave(sizes)
+    sizes = torch.tensor([len(examples) for examples in patterns])
+    example_labels = torch.arange(classes).repeat_interleave(sizes)
     activation = F.linear(torch.cat(list(patterns)), rbm.weight, rbm.hidden_bias)
-    label = torch.arange(classes).repeat_interleave(CHAINS)
-    v = torch.cat([own[torch.arange(CHAINS) % len(own)] for own in patterns])
+    label = torch.arange(classes).repeat_interleave(CHAINS_PER_CLASS)
+    v = torch.cat([examples[torch.arange(CHAINS_PER_CLASS) % len(examples)] for examples in patterns])
     u = torch.zeros(classes, rbm.hidden, dtype=rbm.weight.dtype)
-    wanted = torch.zeros_like(u)
+    data_means = torch.zeros_like(u)
     for step in course(range(steps)):
-        if step % REFRESH == 0:
-            wanted = torch.zeros_like(u).index_add_(0, owner, torch.sigmoid(activation + u[owner]))
-            wanted /= sizes[:, None]
+        if step % REFRESH_INTERVAL == 0:
+            data_means = torch.zeros_like(u).index_add_(
+                0, example_labels, torch.sigmoid(activation + u[example_labels])
+            )
+            data_means /= sizes[:, None]
         h = rbm(v, u[label])
-        u += RATE * (1 - step / steps) * (wanted - h.view(classes, CHAINS, -1).mean(dim=1))
+        u += LEARNING_RATE * (1 - step / steps) * (data_means - h.view(classes, CHAINS_PER_CLASS, -1).mean(dim=1))
         v = rbm.sample_visible(bernoulli(h, generator), generator)
     return u
 
@@ -101,17 +103,17 @@ def sample(
     course: Course = iter,
     temperatures: int = 1,
 ) -> Tensor:
-    """Mean input activities [count, input], each of a chain of its own that has forgotten its random start.
+    """Sample `count` inputs from `dbn` with independent Gibbs chains, and return their mean activations [count, input].
 
     Args:
-        dbn: the stack of RBMs.
-        layer: number of the RBM in which the chains run; 1 is the lowest.
-        count: of the chains.
-        steps: full steps (hidden, then visible) of each, one at least; the last one's visible activities are means.
-        generator: source of all randomness.
-        shift: [count, hidden], what clamped label units add to the hidden biases of each chain.
-        course: of the steps.
-        temperatures: of parallel tempering, without a `shift`.
+        dbn: Stack of RBMs.
+        layer: Number of the RBM in which the chains run, where 1 is the lowest.
+        count: Number of chains, each of which starts from a random state.
+        steps: Number of Gibbs steps (hidden, then visible), at least 1. The last step computes visible means.
+        generator: Source of all randomness.
+        shift: Offsets [count, hidden] that clamped label units add to the hidden biases of each chain.
+        progress: Wrapper around the range of steps that reports progress.
+        temperatures: Number of temperatures for parallel tempering. With more than 1, `shift` is ignored.
     """
     rbm = dbn.layers[layer - 1]
     if temperatures > 1:
@@ -125,45 +127,47 @@ def sample(
 
 
 def mosaic(tiles: Tensor, columns: int) -> Tensor:
-    """`tiles` [n, height, width] with values in [0, 1], row by row, with gaps between: [rows · …, columns · …].
+    """Arrange `tiles` [n, height, width] with values in [0, 1] in a grid, row by row, with gray lines between them.
 
-    Those in colour have a last dimension of red, green and blue, and so has the whole.
+    Color tiles have a last dimension of size 3, which the result keeps.
     """
-    n, height, width, *colours = tiles.shape
+    n, height, width, *channels = tiles.shape
     rows = math.ceil(n / columns)
-    size = rows * (height + GAP) - GAP, columns * (width + GAP) - GAP, *colours
-    whole = torch.full(size, GREY, dtype=tiles.dtype)
-    for number, tile in enumerate(tiles):
-        top, left = number // columns * (height + GAP), number % columns * (width + GAP)
-        whole[top : top + height, left : left + width] = tile
-    return whole
+    size = rows * (height + TILE_SPACING) - TILE_SPACING, columns * (width + TILE_SPACING) - TILE_SPACING, *channels
+    grid = torch.full(size, GREY, dtype=tiles.dtype)
+    for index, tile in enumerate(tiles):
+        top, left = index // columns * (height + TILE_SPACING), index % columns * (width + TILE_SPACING)
+        grid[top : top + height, left : left + width] = tile
+    return grid
 
 
 def png(picture: Tensor) -> bytes:
-    """A `picture` of values in [0, 1] (0 is black) as a PNG: [height, width], or [height, width, 3] in colour.
+    """Encode `picture`, [height, width] or [height, width, 3] with values from 0 (black) to 1, as a PNG.
 
-    Small ones are enlarged.
+    Small images are enlarged.
     """
-    from matplotlib import image  # imported where something is drawn, and only there
+    from matplotlib import image  # imported lazily, because only drawing needs it
 
-    zoom = max(1, SIDE // max(picture.shape[:2]))
+    zoom = max(1, TARGET_SIDE // max(picture.shape[:2]))
     pixels = picture.clamp(0, 1).repeat_interleave(zoom, 0).repeat_interleave(zoom, 1)
     content = io.BytesIO()
     image.imsave(content, pixels.numpy(), format="png", cmap="gray", vmin=0, vmax=1)
     return content.getvalue()
 
 
-# Samples from a finished run: conditioning the chains on classes, and writing the samples as a picture.
-
-
 _LABEL_STREAM = int.from_bytes(b"labels")
-MAX_EXAMPLES = 500  # of each class, from which label weights are learned
-COLOURS = 3  # red, green and blue
+MAX_EXAMPLES = 500  # examples per class from which the label weights are learned
+RGB_CHANNELS = 3  # red, green and blue
 
 
 @dataclass(frozen=True, eq=False)
 class Clamping:
-    """The class of each chain [count], and what its label unit adds to the hidden biases [count, hidden]."""
+    """The class conditioning of a set of Gibbs chains.
+
+    Attributes:
+        labels: Class of each chain, [count].
+        shift: Offsets that each chain's label unit adds to the hidden biases, [count, hidden].
+    """
 
     labels: Tensor
     shift: Tensor
@@ -172,7 +176,7 @@ class Clamping:
 def find_classes(data: Selection, name: str) -> list[int]:
     """Return the index of the class `name`, or for "all" the indices of all classes that have examples."""
     if (labels := data.examples.labels) is None:
-        raise UsageError(f"{data.name}: there are no labels, by which to know a class; leave --class out.")
+        raise UsageError(f"--class requires labeled data, but {data.name} has no labels. Remove --class.")
     indices = {data.class_names[index]: index for index in sorted(set(labels.tolist()))}
     if name in indices:
         return [indices[name]]
@@ -180,7 +184,7 @@ def find_classes(data: Selection, name: str) -> list[int]:
         return list(indices.values())
     names = list(indices)
     choices = ", ".join(names) if len(names) <= 12 else f"{names[0]} to {names[-1]}"
-    raise UsageError(f"--class {name} is no class of {data.name}: use one of {choices}, or all.")
+    raise UsageError(f"--class {name} is not a class of {data.name}. Choose one of {choices}, or all.")
 
 
 def learn_clamping(
@@ -193,14 +197,14 @@ def learn_clamping(
     steps: int,
     seed: int,
 ) -> Clamping:
-    """Learn label units for `classes` on the RBM `layer` (counted from 1), and clamp `count` chains to each."""
+    """Learn label units for `classes` on RBM number `layer` (from 1), and assign `count` Gibbs chains to each class."""
     rng = generator(_LABEL_STREAM, seed)
     patterns = [dbn.up_to(_draw_examples(data.examples, label, rng, dbn), layer - 1) for label in classes]
     noun = "classes" if len(classes) > 1 else "class"
     names = ", ".join(data.class_names[label] for label in classes)
-    logger.info(f"learning the label units of {noun} {names} from {sum(map(len, patterns)):,} examples")
-    course = show_progress("learning steps")
-    weights = learn_label_weights(dbn.layers[layer - 1], patterns, rng, steps=steps, course=course)
+    logger.info(f"Learning the label units of {noun} {names} from {sum(map(len, patterns)):,} examples")
+    progress = show_progress("learning steps")
+    weights = learn_label_weights(dbn.layers[layer - 1], patterns, rng, steps=steps, course=progress)
     return Clamping(torch.tensor(classes).repeat_interleave(count), weights.repeat_interleave(count, dim=0))
 
 
@@ -226,7 +230,7 @@ def write_samples(
     row_per_class: bool,
     metadata: dict[str, Any],
 ) -> None:
-    """Write `samples` [count, inputs] as a PNG mosaic of tiles of `shape`, and as safetensors beside it."""
+    """Write `samples` [count, inputs] to `out` as a PNG grid of images of `shape`, and next to it as safetensors."""
     tiles = _to_brightness(samples, trained).view(-1, *shape)
     columns = math.ceil(math.sqrt(len(samples)))
     if clamping is not None and row_per_class:
@@ -237,19 +241,22 @@ def write_samples(
     write_bytes(out.with_suffix(".safetensors"), tensor_bytes(tensors, {"anabranch": json.dumps(metadata)}))
 
 
-def _to_brightness(pictures: Tensor, trained: Trained) -> Tensor:
-    """Map samples to 0 (black) to 1, undoing any per-pixel scaling of the data."""
+def _to_brightness(images: Tensor, trained: Trained) -> Tensor:
+    """Map samples to brightness values from 0 (black) to 1, undoing any per-pixel scaling of the data."""
     note = trained.folder.read_data_note()
-    stored = note.preparation.scaling.brightness(pictures) if note and note.preparation else None
+    stored = note.preparation.scaling.brightness(images) if note and note.preparation else None
     if stored is not None:
         return stored
-    low, high = (0.0, 1.0) if trained.config.model.units == "bernoulli" else map(float, pictures.aminmax())
-    return (pictures - low) / ((high - low) or 1.0)
+    low, high = (0.0, 1.0) if trained.config.model.units == "bernoulli" else map(float, images.aminmax())
+    return (images - low) / ((high - low) or 1.0)
 
 
-def picture_shape(inputs: int, known: tuple[int, ...] | None) -> tuple[int, ...]:
-    """Return (height, width) or (3, height, width) for `inputs` values: `known` if it fits, else a square or a row."""
+def picture_shape(inputs: int, data_shape: tuple[int, ...] | None) -> tuple[int, ...]:
+    """Return the shape, (height, width) or (3, height, width), in which to draw a sample with `inputs` values.
+
+    This is `data_shape` if that is a grayscale or color image, or else a square or a single row.
+    """
     side = math.isqrt(inputs)
-    if known and (len(known) == 2 or (len(known) == 3 and known[0] == COLOURS)):
-        return known
+    if data_shape and (len(data_shape) == 2 or (len(data_shape) == 3 and data_shape[0] == RGB_CHANNELS)):
+        return data_shape
     return (side, side) if side * side == inputs else (1, inputs)

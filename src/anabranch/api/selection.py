@@ -1,4 +1,4 @@
-"""Evaluation of a trained model: the selection of examples, their batches, and predictions."""
+"""Evaluation of a finished run: selecting and scaling a data split, predicting, and estimating likelihoods."""
 
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -35,16 +35,16 @@ Part = Literal["train", "validation", "test"]
 
 @dataclass(frozen=True, eq=False)
 class Selection:
-    """Scaled examples.
+    """A scaled data split that was selected for evaluation.
 
     Attributes:
-        name: of the data and their part, such as "digits, test part".
-        examples: of them.
-        classes: of the whole data set; 0 without labels.
-        image_shape: (height, width) in pixels where a row is an image.
-        class_names: what the data call the classes, one name each.
+        name: Name of the dataset and the split, such as "digits, test set".
+        examples: The scaled examples.
+        classes: Number of classes in the entire dataset, or 0 if it has no labels.
+        image_shape: (height, width) in pixels, if each row is an image.
+        class_names: Name of each class in the data.
         shape: (channels, height, width) of an image.
-        scaling: that they have got.
+        scaling: Scaling that was applied to the examples.
     """
 
     name: str
@@ -59,22 +59,22 @@ class Selection:
 def own_part(
     config: Config, part: Part | None = None, *, width: int | None = None, noted: Note | None = None
 ) -> Selection:
-    """A part of the data that a run had; that on which it was measured unless one is named.
+    """Load one split of the dataset that a run was trained on, scaled as in training.
 
     Args:
-        config: of the run.
-        part: of its data.
-        width: features that the model takes, if that is known.
-        noted: of the run's data, in its folder.
+        config: Configuration of the run.
+        part: Split to load. Default: the split on which the run was evaluated.
+        width: Number of input features of the model, if known.
+        data_note: Dataset fingerprint and preprocessing stored in the run directory.
     """
-    chosen: Part = part or config.measured_on
+    split: Part = part or config.measured_on
     division = own_data(config, noted)
     if width is not None and division.train.width != width:
         raise UsageError(
-            f"the model has {width} inputs, but {division.name} has {division.train.width} features: "
-            "these are no longer the data that it has learnt from; put them back as they were."
+            f"The model has {width} inputs, but {division.name} has {division.train.width} features, so the data has "
+            "changed since training. Restore the original data."
         )
-    return _scaled(division, chosen, learnt(config, noted, division).scaling, config)
+    return _select_and_scale(division, split, learnt(config, noted, division).scaling, config)
 
 
 def other_part(
@@ -88,27 +88,27 @@ def other_part(
     width: int | None = None,
     noted: Note | None = None,
 ) -> Selection:
-    """A part of other data; unless one is named, their test part, or all of them where they have none.
+    """Load one split of a dataset other than the run's training data, preprocessed for the run's model.
 
-    Where the run's own data are gone, these may be they, from another place: then their parts are the run's.
+    If the run's data is missing and `data` turns out to be the same data at a new path, the run's splits are used.
 
     Args:
-        config: of the run.
-        data: a name or path, as for `anabranch.data.load`.
-        part: of them.
-        labels: where theirs are, as for `anabranch.data.load`; unless given, where the run's are.
-        test_fraction: held out as training would do, with the run's seed, if they have no test part of their own.
-        scale: fitted to these data themselves; unless given, they are scaled as the run's data were.
-        width: features that the model takes, if that is known.
-        noted: of the run's data, in its folder.
+        config: Configuration of the run.
+        data: Dataset name or path, as for `anabranch.data.load`.
+        part: Split to load. Default: the test set, or all examples if there is none.
+        labels: Column or array that holds the labels. Default: the same as in the run.
+        test_fraction: Fraction to hold out as a test set, with the run's seed, if the data has no test set.
+        scale: Scaling method to fit to this data. Default: the scaling of the run's training data.
+        width: Number of input features of the model, if known.
+        data_note: Dataset fingerprint and preprocessing stored in the run directory.
     """
     if noted and is_data_missing(config) and (labels, test_fraction, scale) == (None, None, None):
         moved = config.changed(data=data)
         with suppress(UsageError, DataError):
             return own_part(moved, part, width=width, noted=noted)
-    own, reason = None, ""
+    preparation, reason = None, ""
     try:
-        own = learnt(config, noted)
+        preparation = learnt(config, noted)
     except (UsageError, DataError) as error:
         reason = error.marked.rstrip(".")
     read = partial(
@@ -117,80 +117,89 @@ def other_part(
         seed=config.training.seed,
         test_fraction=test_fraction,
         header=config.data.header if ending(Path(data)) == ending(Path(config.data.data)) else None,
-        names=own.class_names if own and own.class_names else None,
-        columns=own.columns if own else (),
-        label_column=own.label_column if own else None,
-        known=own,
-        problem="regression" if own and own.targets else "classification",
-        ignore=() if own and own.columns else config.reading["ignore"],
+        names=preparation.class_names if preparation and preparation.class_names else None,
+        columns=preparation.columns if preparation else (),
+        label_column=preparation.label_column if preparation else None,
+        known=preparation,
+        problem="regression" if preparation and preparation.targets else "classification",
+        ignore=() if preparation and preparation.columns else config.reading["ignore"],
     )
-    division = read(labels=labels) if labels else _as_own(read, _own_labels(config, own))
-    found = division.train.width
-    if width is not None and found != width:
+    division = read(labels=labels) if labels else _read_with_labels(read, _get_run_labels(config, preparation))
+    feature_count = division.train.width
+    if width is not None and feature_count != width:
         raise UsageError(
-            f"the model has {width} inputs, but {data} has {found} features: give it data like those that it has "
-            f"learnt from ({config.data.data})."
+            f"The model has {width} inputs, but {data} has {feature_count} features. Use data with the same features "
+            f"as the training data ({config.data.data})."
         )
-    if own is not None and own.scaling.ids:
+    if preparation is not None and preparation.scaling.ids:
         if scale not in (None, "auto", "none"):
-            check_unscaled(own.scaling.ids, flag("scale", scale))
-        scaling = own.scaling
+            check_unscaled(preparation.scaling.ids, flag("scale", scale))
+        scaling = preparation.scaling
     elif scale is not None:
         scaling = fit(scale, division.train, division.kind)
-    elif own is not None:
-        _check_width(division, own.scaling, config)
-        scaling = scaling_for(division, own.scaling, config.data.scale)
-    elif config.run.behavior.scaling_by_dtype and _stays(config.data.scale, division):
+    elif preparation is not None:
+        _check_width(division, preparation.scaling, config)
+        scaling = scaling_for(division, preparation.scaling, config.data.scale)
+    elif config.run.behavior.scaling_by_dtype and _is_unscaled_in_legacy_run(config.data.scale, division):
         scaling = fit(config.data.scale, division.train)
     else:
         raise UsageError(
-            f"{division.name} is to be scaled as the run's data were, which cannot be done ({reason}): "
-            f"choose a rule for it with {flag('scale')}."
+            f"Cannot scale {division.name} like the training data, because the run's scaling is unavailable "
+            f"({reason}). Choose a scaling with {flag('scale')}."
         )
     scaling = replace(scaling, binary=config.data.binarise)
-    chosen = part or ("train" if division.test is None else "test")
-    return _scaled(division, chosen, scaling, config, whole=part is None)
+    split = part or ("train" if division.test is None else "test")
+    return _select_and_scale(division, split, scaling, config, allow_unsplit=part is None)
 
 
-def _own_labels(config: Config, own: Preparation | None) -> str | None:
-    """How the run was told where its labels are: a table's column by its name, for others may have another place."""
-    named = own.label_column if own else None
-    given = config.data.target or config.data.labels
-    return named if named and given else given
+def _get_run_labels(config: Config, preparation: Preparation | None) -> str | None:
+    """Return the label column or array that the run was configured with, or None.
+
+    A table column is returned by name, because its position may differ in another file.
+    """
+    column_name = preparation.label_column if preparation else None
+    configured = config.data.target or config.data.labels
+    return column_name if column_name and configured else configured
 
 
-def _as_own(read: Callable[..., Division], labels: str | None) -> Division:
-    """Other data, whose labels are called as those of the run were, or by a name that tells; or that have none."""
+def _read_with_labels(read: Callable[..., Division], labels: str | None) -> Division:
+    """Read a dataset with its labels in `labels`. If that fails, detect the labels or read the data without any."""
     if labels is not None:
         with suppress(UsageError):
             return read(labels=labels)
     return read()
 
 
-def _stays(rule: Scale, division: Division) -> bool:
-    """Whether release 0.1.0 left these numbers as they are, whatever the run's own data were."""
+def _is_unscaled_in_legacy_run(method: Scale, division: Division) -> bool:
+    """Return whether release 0.1.0 left this data unscaled, regardless of the run's training data."""
     dtype = division.train.features.dtype
-    return rule == "none" or (rule == "auto" and (dtype.is_floating_point or dtype == torch.bool))
+    return method == "none" or (method == "auto" and (dtype.is_floating_point or dtype == torch.bool))
 
 
-def _check_width(other: Division, own: Scaling, config: Config) -> None:
-    """A module does not tell its inputs; a scaling by columns does."""
-    if own.scale.ndim and len(own.scale) != other.train.width:
+def _check_width(new_data: Division, run_scaling: Scaling, config: Config) -> None:
+    """Raise a `UsageError` if the run's per-column scaling has a different number of features than `new_data`.
+
+    This check also covers custom modules, whose input size is unknown.
+    """
+    if run_scaling.scale.ndim and len(run_scaling.scale) != new_data.train.width:
         raise UsageError(
-            f"{config.data.data}, as which {other.name} is to be scaled, has {len(own.scale)} features, but "
-            f"{other.name} has {other.train.width}: give data of the same width."
+            f"{new_data.name} has {new_data.train.width} features, but the training data ({config.data.data}) has "
+            f"{len(run_scaling.scale)}. Use data with the same features."
         )
 
 
-def _scaled(division: Division, part: Part, scaling: Scaling, config: Config, *, whole: bool = False) -> Selection:
+def _select_and_scale(
+    division: Division, part: Part, scaling: Scaling, config: Config, *, allow_unsplit: bool = False
+) -> Selection:
     examples = {"train": division.train, "test": division.test, "validation": division.validation}[part]
     undivided = part == "train" and division.test is None
-    if examples is None or (undivided and not whole):
-        held_out = "" if part == "validation" else f", or hold out a test part with {flag('test_fraction')}"
-        raise UsageError(f"{division.name} has no {part} part: leave {flag('part')} out{held_out}.")
-    what = "all examples" if undivided else f"{part} part"
+    split_name = "training" if part == "train" else part
+    if examples is None or (undivided and not allow_unsplit):
+        held_out = "" if part == "validation" else f", or hold out a test set with {flag('test_fraction')}"
+        raise UsageError(f"{division.name} has no separate {split_name} set. Remove {flag('part')}{held_out}.")
+    description = "all examples" if undivided else f"{split_name} set"
     return Selection(
-        f"{division.name}, {what}",
+        f"{division.name}, {description}",
         replace(scaling.apply(examples, config.training.kept), max_batch=evaluation_batch_size(config)),
         division.classes,
         division.image_shape,
@@ -198,9 +207,6 @@ def _scaled(division: Division, part: Part, scaling: Scaling, config: Config, *,
         division.shape,
         scaling,
     )
-
-
-# Applies the models of a finished run to selected examples: batches, predictions and the log-likelihood.
 
 
 def fit_to_network(trained: Trained, selection: Selection) -> Selection:
@@ -213,7 +219,7 @@ def fit_to_network(trained: Trained, selection: Selection) -> Selection:
 
 
 def iterate_batches(trained: Trained, selection: Selection) -> Iterator[Batch]:
-    """Iterate over the examples in the run's dtype, and report progress through `say`."""
+    """Iterate over the selected examples in batches of the run's dtype, and log the progress."""
     examples = selection.examples
     batches = evaluation_batches(examples, weight_dtype(trained.config.training.precision))
     return with_progress(batches, count_batches(examples), f"chunks of {examples.max_batch or CHUNK:,} examples")
@@ -225,12 +231,12 @@ def estimate_likelihood(
     """Estimate the log-likelihood of `examples` under the run's DBN.
 
     Args:
-        trained: the run.
-        examples: the examples to evaluate.
-        name: what the result calls them.
-        with_training: whether to evaluate the run's training examples too.
-        runs: runs of annealed importance sampling.
-        steps: steps of each run.
+        trained: The finished run.
+        examples: Examples to evaluate.
+        name: Key of these examples in the result.
+        with_training: Whether to evaluate the run's training set too.
+        runs: Number of runs of annealed importance sampling.
+        steps: Number of annealing steps in each run.
     """
     dbn, parts = generative_model(trained.dbn, trained.config), {name: examples}
     if with_training:
@@ -242,16 +248,21 @@ def estimate_likelihood(
 def write_predictions(trained: Trained, selection: Selection, path: Path) -> None:
     """Write the predicted class of each example to a CSV file."""
     if trained.network is None:
-        raise UsageError(f"{trained.folder.path} has no classifier, only RBMs: leave --predictions out.")
+        raise UsageError(
+            f"--predictions requires a classifier, but the run in {trained.folder.path} has only RBMs. Remove "
+            "--predictions."
+        )
     if trained.config.model.outputs == "linear":
-        raise UsageError("--predictions is for classes: a regression's are written by  anabranch predict RUN DATA")
+        raise UsageError(
+            "--predictions requires a classifier, but this run is a regression. Use: anabranch predict RUN DATA"
+        )
     outputs = count_outputs(trained.network, selection, trained.config)
     names = class_names(trained.folder.read_data_note(), selection.class_names, outputs)
     batches = iterate_batches(trained, selection)
     text = predictions(trained.network, batches, names, trained.config.model.outputs, selection.examples.origin)
     make_folder(path.parent)
     write_text(path, text)
-    logger.info(f"what each is taken for is in {path}")
+    logger.info(f"Predictions written to {path}")
 
 
 def count_outputs(network: nn.Module, selection: Selection, config: Config) -> int:
@@ -259,14 +270,14 @@ def count_outputs(network: nn.Module, selection: Selection, config: Config) -> i
     first = selection.examples.take(trial_rows(selection.examples), weight_dtype(config.training.precision))
     try:
         outputs = int(output_of(network, first, selection.examples.max_batch).shape[1])
-    except Exception as error:  # a user's own module may raise anything
+    except Exception as error:  # a custom module may raise anything
         reason = (str(error).strip().splitlines() or [type(error).__name__])[0]
         raise UsageError(
-            f"the model cannot take {selection.name} ({reason}): give data like those of the run."
+            f"The model failed on {selection.name} ({reason}). Use data in the same format as the training data."
         ) from error
     if selection.classes > outputs:
         raise UsageError(
-            f"{selection.name}: there are {selection.classes} classes, but the model knows {outputs}: "
-            f"give it data like those that it has learnt from ({config.data.data})."
+            f"{selection.name} has {selection.classes} classes, but the model has only {outputs} outputs. Use data "
+            f"with the same classes as the training data ({config.data.data})."
         )
     return outputs

@@ -1,4 +1,4 @@
-"""What `fit` adds to a run: the program's own module, its Ctrl-C, and the same result on every rank."""
+"""The execution of a `fit` call: joining the backend, training, handling Ctrl-C and sharing the result."""
 
 import json
 from collections.abc import Sequence
@@ -55,52 +55,61 @@ from anabranch.utils.status import logger, printing_status
 
 def fitted(
     config: Config,
-    given: FitInputs,
+    inputs: FitInputs,
     cluster: Cluster | None,
     callbacks: Sequence[Callback],
     *,
     resume: bool,
     progress: bool,
 ) -> Fit:
-    """Train what was `given`; on ranks that are processes every one calls it, and all get the same."""
-    world = config.parallel.world
-    check_started(world, config.layout.ranks)
-    device, module = config.training.device, None if isinstance(given.model, str) else given.model
+    """Train the model and return the `Fit`. In a multi-process run every rank calls this and gets the same result."""
+    backend = config.parallel.world
+    check_started(backend, config.layout.ranks)
+    device, module = config.training.device, None if isinstance(inputs.model, str) else inputs.model
     if cluster is not None and module is not None and device != "cpu" and gpus.count():
-        raise UsageError("on a cluster a module of your own is timed on the CPU: leave device out, or cluster.")
-    with using_device(device, module), on_its_own(joins_nobody(world) or _simulates(config, cluster)):
+        raise UsageError(
+            "cluster cannot be combined with training your own module on a GPU, because the module is timed on the "
+            "CPU. Remove device or cluster."
+        )
+    with using_device(device, module), on_its_own(joins_nobody(backend) or _simulates_despite_group(config, cluster)):
         resume = resume or (config.run.out is not None and may_be_restarted())
         if resume and config.run.out is not None:
-            given, config = given.as_in(RunDirectory(Path(config.run.out))), as_decided(config)
+            inputs, config = inputs.as_in(RunDirectory(Path(config.run.out))), as_decided(config)
         config = with_world(config)
-        world = config.parallel.world
-        if cluster is not None and world in PROCESSES:
-            raise UsageError(f"a cluster is simulated, world {world} is not: leave one of them out.")
-        with joined(world) if world in PROCESSES else nullcontext() as comm:
-            leads = comm is None or comm.rank == 0
-            display = make_display() if progress and leads else Display()
-            # Without progress, the leader's status lines go to the program's log handlers.
-            with printing_status(None if leads and not progress else display.say):
-                return _fitted_on(comm, config, given, cluster, callbacks, display, resume=resume)
+        backend = config.parallel.world
+        if cluster is not None and backend in PROCESSES:
+            raise UsageError(
+                f"cluster requires simulated workers, but the backend is '{backend}'. Remove cluster, or pass "
+                "backend='simulated'."
+            )
+        with joined(backend) if backend in PROCESSES else nullcontext() as comm:
+            is_leader = comm is None or comm.rank == 0
+            display = make_display() if progress and is_leader else Display()
+            # With progress=False, the leader's status lines go to the user's logging handlers.
+            with printing_status(None if is_leader and not progress else display.say):
+                return _set_up_and_train(comm, config, inputs, cluster, callbacks, display, resume=resume)
 
 
-def _simulates(config: Config, cluster: Cluster | None) -> bool:
-    """Whether a program that has made a process group asks for other workers than these processes; it is told so."""
+def _simulates_despite_group(config: Config, cluster: Cluster | None) -> bool:
+    """Return whether each process must simulate its own workers, although the user has created a process group.
+
+    This is the case if `workers` does not match the size of the group or `cluster` is set. A notice tells the user.
+    """
     if config.parallel.world != "auto" or not (size := group_ranks()) or torch_ranks() or started_ranks():
         return False
     if cluster is None and (config.parallel.workers == 1 or config.layout.ranks == size):
         return False
     notice(
-        f"each of the {size} processes of the group simulates {counted(config.parallel.workers, 'worker')} by itself: "
-        'leave workers and cluster out to train together, or say world="simulated".'
+        f"Each of the {size} processes in the process group simulates {counted(config.parallel.workers, 'worker')} "
+        'independently. Remove workers and cluster to train together, or pass backend="simulated" to confirm.'
     )
     return True
 
 
-def _fitted_on(
+def _set_up_and_train(
     comm: Communicator | None,
     config: Config,
-    given: FitInputs,
+    inputs: FitInputs,
     cluster: Cluster | None,
     callbacks: Sequence[Callback],
     display: Display,
@@ -110,29 +119,29 @@ def _fitted_on(
     if not resume and config.run.out is not None and not (comm and comm.rank):
         RunDirectory(Path(config.run.out)).check_free()
     config, cores = with_device(config), own_cores(comm)
-    if (module := given.module) is not None:
+    if (module := inputs.module) is not None:
         _check_no_inference_tensors(module)
         if comm:
             share_module(comm, module)
-    stage_of = cache(lambda run: make_stage(run, cluster, None) if cluster else None)
+    get_stage = cache(lambda run: make_stage(run, cluster, None) if cluster else None)
 
-    def folder_of(run: ResolvedRun) -> RunDirectory | None:
-        stage_of(run)  # what the cluster refuses leaves no folder
-        if cluster and (missing := unpriced(run, cluster)):
-            logger.info(missing)
+    def open_folder(run: ResolvedRun) -> RunDirectory | None:
+        get_stage(run)  # runs first, so that a run that the cluster rejects leaves no directory behind
+        if cluster and (warning := unpriced(run, cluster)):
+            logger.info(warning)
         return run_folder(run.config, cluster, resume=resume)
 
-    with using_threads(), given.in_training(config):  # resolving sets the run's own threads
-        pooled = None
-        if comm and any(gather_all(comm, given.partitioned)):
+    with using_threads(), inputs.in_training(config):  # resolving the run changes the thread count
+        partitioned_data = None
+        if comm and any(gather_all(comm, inputs.partitioned)):
             check_same_options(config, comm)
-            pooled = loaded(config, given, comm)
+            partitioned_data = loaded(config, inputs, comm)
 
-        def resolve(decided: Config) -> ResolvedRun:
-            return resolved(decided, given, *(pooled or loaded(decided, given)), cores)
+        def resolve(final_config: Config) -> ResolvedRun:
+            return resolved(final_config, inputs, *(partitioned_data or loaded(final_config, inputs)), cores)
 
-        run, folder = set_up(config, comm, resolve, folder_of)
-        return _trained(run, folder, display, comm, stage_of(run), given, callbacks)
+        run, folder = set_up(config, comm, resolve, open_folder)
+        return _train(run, folder, display, comm, get_stage(run), inputs, callbacks)
 
 
 def _check_no_inference_tensors(module: nn.Module) -> None:
@@ -144,41 +153,41 @@ def _check_no_inference_tensors(module: nn.Module) -> None:
             )
 
 
-def _trained(
+def _train(
     run: ResolvedRun,
     folder: RunDirectory | None,
     display: Display,
     comm: Communicator | None,
     stage: Stage | None,
-    given: FitInputs,
+    inputs: FitInputs,
     callbacks: Sequence[Callback],
 ) -> Fit:
-    ended: list[tuple[nn.Module, Any, Any]] = []
-    first = carried_by(comm.rank, comm.size, run.ranks).start if comm else 0
+    results: list[tuple[nn.Module, Any, Any]] = []
+    first_local_rank = carried_by(comm.rank, comm.size, run.ranks).start if comm else 0
 
-    def finished(living: Communicator, model: nn.Module, network: nn.Module | None, summary: object) -> None:
+    def finished(survivors: Communicator, model: nn.Module, network: nn.Module | None, summary: object) -> None:
         epochs = history.as_json()
         if comm:
-            for one in {id(module): module for module in (model, network) if module is not None}.values():
-                share_module_tensors(living, one)
-            epochs, summary = json.loads(share_text(living, json.dumps([epochs, summary])))
-        if (comm and comm.size == run.ranks) or living.rank == first:
-            ended.append((trained_model(given.model, model, network), epochs, summary))
+            for unique_module in {id(module): module for module in (model, network) if module is not None}.values():
+                share_module_tensors(survivors, unique_module)
+            epochs, summary = json.loads(share_text(survivors, json.dumps([epochs, summary])))
+        if (comm and comm.size == run.ranks) or survivors.rank == first_local_rank:
+            results.append((trained_model(inputs.model, model, network), epochs, summary))
 
     history = History()
-    run = replace(run, parts=replace(run.parts, finished=finished, first_rank=first))
+    run = replace(run, parts=replace(run.parts, finished=finished, first_rank=first_local_rank))
     cluster = stage and ClusterBackend(stage, start=load_world(folder.checkpoints) if folder else [])
     with nullcontext() if folder or comm else catching_ctrl_c() as stop:
         run = until_interrupted(run, stop) if stop else run
         summary = Trainer(run, cluster or make_backend(comm), folder, display, [history, *callbacks]).train()
     if comm:
-        return fit_of(*ended[0], _predictor(ended[0][0], run))
-    virtual = max(account.clock for account in cluster.ledger.accounts()) if cluster else None
-    trained = fit_of(*ended[0][:2], summary, _predictor(ended[0][0], run), virtual)
+        return fit_of(*results[0], _build_predictor(results[0][0], run))
+    virtual_seconds = max(account.clock for account in cluster.ledger.accounts()) if cluster else None
+    trained = fit_of(*results[0][:2], summary, _build_predictor(results[0][0], run), virtual_seconds)
     return replace(trained, interrupted=bool(stop and stop.signal_number))
 
 
-def _predictor(model: nn.Module, run: ResolvedRun) -> Predictor | None:
+def _build_predictor(model: nn.Module, run: ResolvedRun) -> Predictor | None:
     dataset = run.dataset
     if isinstance(dataset.test, Asked) and dataset.test.take(torch.arange(1)).inputs:
         return None

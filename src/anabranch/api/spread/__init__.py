@@ -1,1 +1,1 @@
-"""The parts of `anabranch.spread`, which runs a strategy inside a training loop that the user writes."""
+"""The implementation of `anabranch.spread`, which runs a strategy inside a training loop that the user writes."""

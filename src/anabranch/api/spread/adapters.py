@@ -30,20 +30,20 @@ def _wait_for_loop() -> None:
 
 
 class OwnLoop(Objective):
-    """The objective whose gradients the user's loop computes, and the optimizer of its weights.
+    """An adapter that presents the user's training loop to a strategy as both its objective and its optimizer.
 
     Args:
-        flat: The parameters.
+        flat: Flattened parameters.
         optimizer: The user's optimizer.
         sparse: Indices of the parameters whose gradients are expected to be sparse.
-        agree: Compares `used` and `overflow` between the ranks, and updates them. None if gradients are not shared.
+        agree: Function that synchronizes `used` and `overflow` across ranks. None if gradients are not shared.
 
     Attributes:
         used: Whether each parameter has a gradient in this step.
-        overflow: Whether a `GradScaler` has found a non-finite gradient in this step, so that it makes no update.
+        overflow: Whether a `GradScaler` has found a non-finite gradient in this step and will skip the update.
         updating: Whether the strategy is waiting for the user's optimizer to finish its step.
-        replaced: Whether the strategy has replaced the gradients of that step.
-        finishing: Whether the loop has ended.
+        replaced: Whether the strategy has replaced the gradients of the current step.
+        finishing: Whether the user's loop has ended.
     """
 
     def __init__(
@@ -72,7 +72,7 @@ class OwnLoop(Objective):
         return [p.shape for p in self._flat.parameters]
 
     def gradient(self, batch: Batch) -> tuple[float, Tensor]:  # noqa: ARG002
-        """Return the gradient [P] that the loop's backward pass has left, with zeros for unused parameters."""
+        """Return the flat gradient [P] from the user's backward pass, with zeros for unused parameters."""
         while self._agree:
             self._agree()
             if not self.overflow:
@@ -89,23 +89,23 @@ class OwnLoop(Objective):
         return 0.0, gradient
 
     def descend(self, batch: Batch, optimizer: FlatOptimizer, *, again: bool = False) -> float:  # noqa: ARG002
-        """Let the user's optimizer step with its own gradients."""
+        """Let the user's optimizer take a step with the local gradients."""
         self._update(replaced=False)
         return 0.0
 
-    def step(self, gradient: Tensor, skip: Sequence[int] = ()) -> None:  # noqa: ARG002 - `used` says the same
-        """Let the user's optimizer step with `gradient` [P]. Parameters that no rank has used get none."""
+    def step(self, gradient: Tensor, skip: Sequence[int] = ()) -> None:  # noqa: ARG002 - `used` makes `skip` redundant
+        """Let the user's optimizer take a step with `gradient` [P]. Parameters that no rank used get no gradient."""
         for index, part in enumerate(views(gradient, self._flat.parameters)):
             if self.used[index] and not self.overflow:
                 self._set_gradient(index, part)
         self._update(replaced=True)
 
     def without_look_ahead(self) -> Tensor:
-        """Return the weights. The look-ahead of the user's optimizer is not known."""
+        """Return the weights unchanged, because any Nesterov look-ahead of the user's optimizer is unknown."""
         return self.weights
 
     def start_epoch(self, seed: int) -> None:
-        """Do nothing: the loop has its own random numbers."""
+        """Do nothing, because the user's loop manages its own RNG."""
 
     def _set_gradient(self, index: int, values: Tensor) -> None:
         parameter = self._flat.parameters[index]
@@ -126,14 +126,14 @@ class OwnLoop(Objective):
 
 
 def sparse_parameters(module: nn.Module, parameters: Sequence[nn.Parameter]) -> set[int]:
-    """Return the indices of those `parameters` that are the weights of sparse embeddings in `module`."""
+    """Return the indices of the `parameters` that are weights of sparse embeddings in `module`."""
     kinds = nn.Embedding | nn.EmbeddingBag
     sparse = {id(part.weight) for part in module.modules() if isinstance(part, kinds) and part.sparse}
     return {index for index, parameter in enumerate(parameters) if id(parameter) in sparse}
 
 
 class OwnTask(Task):
-    """A task that has a batch for every step of the user's loop, until the loop is `finishing`."""
+    """A task that yields a placeholder batch for each step of the user's training loop, until that loop ends."""
 
     def __init__(self, loop: OwnLoop, steps_per_epoch: int | None, restored: TaskState) -> None:
         super().__init__(loop, cast(Shard, SimpleNamespace(seed=0)), FixedEpochs(sys.maxsize), restored=restored)
@@ -146,11 +146,11 @@ class OwnTask(Task):
 
     @property
     def outer_optimizers(self) -> int:
-        """The number of optimizers that the strategy has made for other tensors than the loop's weights."""
+        """The number of optimizers that the strategy created for its own tensors, such as DiLoCo's outer weights."""
         return len(self._state.optimizers)
 
     def optimizer(self, rule: Rule, weights: Tensor) -> FlatOptimizer:
-        """Return the user's optimizer for the loop's weights, and build `rule` for any other tensor."""
+        """Return the user's optimizer if `weights` are the model's weights, or else build a new one from `rule`."""
         return cast(FlatOptimizer, self._loop) if weights is self._loop.weights else super().optimizer(rule, weights)
 
     def epochs(self, comm: Communicator, *, stepwise: bool = False) -> Iterator[Iterator[Batch]]:  # noqa: ARG002
@@ -181,19 +181,12 @@ class CheckedCommunicator:
         return getattr(self._comm, name)
 
 
-# Cooperation with `torch.amp.GradScaler`.
-#
-# A scaler that finds an overflow does not call `optimizer.step()`, so no step hook runs on that rank while the other
-# ranks wait for it. The only thing that `GradScaler.step` always does with an optimizer is to test its attribute
-# `_step_supports_amp_scaling`. `watching_scaler` turns that test into a hook, without changing its result.
-
-
 _ATTRIBUTE = "_step_supports_amp_scaling"
 
 
 @dataclass(frozen=True)
 class ScalerStep:
-    """A call of `scaler.step(optimizer)` that has not looked at the gradients yet.
+    """An intercepted call of `GradScaler.step(optimizer)`, before the scaler has inspected the gradients.
 
     Attributes:
         fused: Whether the scaler calls `optimizer.step()` even after an overflow, and leaves skipping to the optimizer.
@@ -224,9 +217,14 @@ class ScalerStep:
 
 @contextmanager
 def watching_scaler(optimizer: Optimizer, hook: Callable[[ScalerStep], None]) -> Iterator[None]:
-    """Call `hook` whenever a `GradScaler` is about to step `optimizer`."""
+    """Call `hook` whenever a `GradScaler` is about to step `optimizer`.
+
+    A scaler that finds an overflow does not call `optimizer.step()`, so no step hook runs on that rank while the other
+    ranks wait for it. The only thing that `GradScaler.step` always does with an optimizer is to test its attribute
+    `_step_supports_amp_scaling`. This context turns that test into a hook, without changing its result.
+    """
     previous = {name: value for name, value in vars(optimizer).items() if name == _ATTRIBUTE}
-    setattr(optimizer, _ATTRIBUTE, _Flag(hook, value=bool(getattr(optimizer, _ATTRIBUTE, False))))
+    setattr(optimizer, _ATTRIBUTE, _HookedFlag(hook, value=bool(getattr(optimizer, _ATTRIBUTE, False))))
     try:
         yield
     finally:
@@ -234,7 +232,7 @@ def watching_scaler(optimizer: Optimizer, hook: Callable[[ScalerStep], None]) ->
         vars(optimizer).update(previous)
 
 
-class _Flag:
+class _HookedFlag:
     def __init__(self, hook: Callable[[ScalerStep], None], *, value: bool) -> None:
         self._hook, self._value = hook, value
 
@@ -248,18 +246,21 @@ class _Flag:
         return bool, (self._value,)
 
 
-# Detection of weights that the user loads between two optimizer steps.
-#
-# A strategy would take loaded weights for a huge update, and its outer optimizer would overshoot them. Keeping a full
-# copy to compare with would cost a model's worth of memory, so only a few elements of each parameter are watched.
-
-
-_SAMPLES = 16  # of each parameter
-_JUMP = 10  # in optimizer steps: smaller edits, such as clipping the weights, count as part of the local update
+_SAMPLES_PER_PARAMETER = 16  # elements watched per parameter
+_JUMP_FACTOR = (
+    10  # in multiples of an optimizer step; smaller edits, such as weight clipping, count as part of the update
+)
 
 
 class Edits:
-    """Watches the weights of `flat` between the steps of the optimizer that owns the parameters `optimized` (ids).
+    """A detector for weights that the user loads or overwrites between two optimizer steps.
+
+    A strategy would mistake loaded weights for a huge update, and its outer optimizer would overshoot them. A full copy
+    to compare with would double the memory of the weights, so only a few elements of each parameter are watched.
+
+    Args:
+        flat: Flattened parameters to watch.
+        optimized: The `id` of each parameter that the optimizer updates.
 
     Attributes:
         announced: Whether `load_state_dict` has been called since the last `clear`.
@@ -272,7 +273,7 @@ class Edits:
         samples = [
             (start + offset, id(p) in optimized)
             for start, p in zip(starts, flat.parameters, strict=False)
-            for offset in range(0, p.numel(), p.numel() // _SAMPLES + 1)
+            for offset in range(0, p.numel(), p.numel() // _SAMPLES_PER_PARAMETER + 1)
         ]
         device = self._weights.device
         self._indices, self._optimized = (torch.tensor(column, device=device) for column in zip(*samples, strict=True))
@@ -281,20 +282,23 @@ class Edits:
         self.remember()
 
     def remember(self) -> None:
-        """Accept the present weights."""
+        """Record the current weights as the baseline for detecting changes."""
         self._sample = self._weights[self._indices]
 
     def record_step(self) -> None:
-        """Measure the step that the optimizer has just made."""
-        self._threshold = _JUMP * (self._change() * self._optimized).max()
+        """Set the detection threshold from the size of the step that the optimizer has just taken."""
+        self._threshold = _JUMP_FACTOR * (self._change() * self._optimized).max()
 
     def record_exchange(self) -> None:
-        """Measure the step together with the strategy's update, which clipping may undo, and accept the result."""
+        """Raise the detection threshold to cover the strategy's weight update, and record a new baseline.
+
+        The user's weight clipping may undo that update, which must not count as loading weights.
+        """
         self._threshold = self._threshold.maximum(2 * (self._change() * self._optimized).max())
         self.remember()
 
     def inspect(self, *, any_size: bool = False) -> None:
-        """Set `loaded` if the weights have jumped since `remember`, or with `any_size` if they have changed at all."""
+        """Set `loaded` if the weights moved from the baseline by more than the threshold, or at all if `any_size`."""
         change = self._change()
         if self.announced:
             self.loaded |= bool(change.any())
@@ -303,15 +307,15 @@ class Edits:
         self.remember()
 
     def clear(self) -> None:
-        """Forget the edits so far."""
+        """Reset the flags `announced` and `loaded`."""
         self.announced = self.loaded = False
 
     def state(self) -> Tensor:
-        """Return what `restore` needs."""
+        """Return the detector's flags and threshold as a tensor, for checkpoints."""
         return torch.tensor([self.announced, self.loaded, float(self._threshold)], dtype=torch.float64, device="cpu")
 
     def restore(self, state: Tensor | None) -> None:
-        """Resume from `state`, if one was saved, and accept the present weights."""
+        """Restore the flags and threshold from `state`, if one was saved, and record the weights as the baseline."""
         announced, loaded, threshold = (0, 0, math.inf) if state is None else state.tolist()
         self.announced, self.loaded = bool(announced), bool(loaded)
         self._threshold = self._sample.real.new_tensor(threshold)

@@ -1,4 +1,4 @@
-"""`anabranch.spread`: a strategy in a training loop that the user writes."""
+"""`anabranch.spread`, which adds a distributed training strategy to a training loop that the user writes."""
 
 import copy
 from collections.abc import Iterator, Mapping, Sequence
@@ -38,7 +38,7 @@ from anabranch.utils.option_names import to_standard_name
 from anabranch.utils.torch_modes import default_modes, with_default_modes
 
 STATE_FORMAT = 2
-"""The format of `Spread.state_dict`. Format 1 had no header, no module state and only one optimizer."""
+"""The format version of `Spread.state_dict`. Format 1 had no header, no module state and only one optimizer."""
 
 _HEADER, _MODULE = "header", "module."
 _Unsynchronised = NoSyncHook  # deprecated: the name in modules that were pickled inside `spread`
@@ -56,98 +56,146 @@ def spread(
     world: World = "auto",
     **options: Any,
 ) -> "Spread":
-    """Make every `optimizer.step()` follow `strategy`, together with the other ranks, each of which calls this.
+    """Distribute your own training loop by making every `optimizer.step()` synchronize the ranks with `strategy`.
 
-    All ranks start from rank 0's module and must make equally many steps, each on its own examples. Use the result in
-    a `with` statement, or call its `finish`. After that all ranks have the same module, or all get an error that names
-    the cause. A `DistributedDataParallel` around the module stops averaging gradients meanwhile.
+    Launch the script with torchrun, mpirun or srun, and call this function on every rank. It broadcasts rank 0's module
+    and hooks into the optimizer. The loop itself is unchanged. Each rank must train on its own shard of the data, for
+    example with a `DistributedSampler`, and all ranks must take the same number of steps.
+
+    Use the result as a context manager, or call its `finish` method after the loop. All ranks then have identical
+    weights and buffers, or all raise an error that names the cause. A `DistributedDataParallel` wrapper around the
+    module is not needed. If there is one, its gradient averaging is disabled until then.
 
     Args:
-        module: The module, on one device. It may mix dtypes: sums and the strategy's state are kept in float32.
-        optimizer: A torch optimizer, perhaps in the wrapper of Lightning or Accelerate. Or a list of optimizers with
-            separate parameters, each of which runs the strategy on its own parameters.
-        strategy: The name of a synchronous strategy, such as allreduce, diloco or gossip, or a strategy object without
-            an update rule.
-        steps_per_epoch: The length of an epoch, for post-local and for strategies that are given no `every`.
-        backend: As in `anabranch.fit`. Without other ranks there is one worker.
-        broadcast_buffers: Whether `allreduce` gives all ranks rank 0's buffers after each step, as DDP does.
+        module: The module to train, on a single device. It may mix dtypes: sums and the strategy's state are kept in
+            at least float32.
+        optimizer: A torch optimizer, optionally in a Lightning or Accelerate wrapper. Or a list of optimizers with
+            disjoint parameters, each of which runs the strategy on its own parameters.
+        strategy: The name of a synchronous strategy, such as "allreduce" (gradient averaging, as in DDP), "averaging"
+            (local SGD), "diloco" or "gossip". Or a strategy object without a `rule`, such as `DiLoCo(every=100)`.
+        steps_per_epoch: Number of optimizer steps in an epoch. Required for "post-local", and for strategies that
+            average once per epoch because `every` is not set.
+        backend: Communication backend: "mpi" or "torch" (torch.distributed). The default, "auto", joins an existing
+            process group or the ranks of the launcher. Without either, the loop runs as a single worker.
+        broadcast_buffers: Whether "allreduce" broadcasts rank 0's buffers after each step, as DDP does.
         world: Deprecated name of `backend`.
-        options: Options of a named strategy, as in `anabranch train`: `every=100`, `compress="int8"`.
+        options: Options of a strategy that is passed by name, such as `every=100` (steps between two synchronizations)
+            or `compress="int8"` (message compression). The class of each strategy documents its options.
+
+    Returns:
+        A `Spread`, which provides the rank, the number of ranks, and the strategy's state for checkpoints.
 
     Raises:
-        UsageError: The strategy, the module or an optimizer is not supported, or the ranks do not fit together.
+        UsageError: The strategy, the module or an optimizer is not supported, or their settings differ between ranks.
+
+    Example:
+        >>> import anabranch
+        >>> import torch
+        >>> model = torch.nn.Linear(4, 1)
+        >>> optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        >>> batches = torch.ones(8, 16, 4)
+        >>> with anabranch.spread(model, optimizer, "averaging", every=4) as group:
+        ...     for x in batches[group.rank :: group.size]:
+        ...         optimizer.zero_grad()
+        ...         model(x).square().mean().backward()
+        ...         optimizer.step()
+        >>> group.rank, group.size  # without a launcher there is one worker
+        (0, 1)
     """
     with speaking_python():
         options = to_stored_options({"backend": backend, "world": world, **options}, {"world": "auto"})
         world = options.pop("world")
-        chosen, optimizers = _chosen(strategy, options, steps_per_epoch), unwrap_optimizers(optimizer)
+        resolved_strategy, optimizers = (
+            _resolve_strategy(strategy, options, steps_per_epoch),
+            unwrap_optimizers(optimizer),
+        )
         check_module(module)
         sizes = [len(group) for group in _group_parameters(module, optimizers)]
         check_started(world, 1)
         with on_its_own(joins_nobody(world)), ExitStack() as undo:
-            found, ranks = found_ranks(world)
-            comm = undo.enter_context(joined(found if ranks else "torch"))
-            name = chosen if catalogue.name_of(chosen) else type(chosen).__name__
+            detected_backend, ranks = found_ranks(world)
+            comm = undo.enter_context(joined(detected_backend if ranks else "torch"))
+            name = resolved_strategy if catalogue.name_of(resolved_strategy) else type(resolved_strategy).__name__
             settings = f"{name}, {steps_per_epoch=}, {sizes} trained parameters"
-            if (first := share_text(comm, settings)) != settings:
-                raise UsageError(f"this rank has {settings}, but rank 0 has {first}: give all ranks the same.")
+            if (leader_settings := share_text(comm, settings)) != settings:
+                raise UsageError(
+                    f"The arguments of spread differ between ranks: this rank has {settings}, but rank 0 has "
+                    f"{leader_settings}. Pass the same arguments on all ranks."
+                )
             share_module(comm, module)
-            return Spread(module, optimizers, chosen, comm, steps_per_epoch, undo, broadcast_buffers=broadcast_buffers)
+            return Spread(
+                module, optimizers, resolved_strategy, comm, steps_per_epoch, undo, broadcast_buffers=broadcast_buffers
+            )
 
 
 def _group_parameters(module: nn.Module, optimizers: Sequence[Optimizer]) -> list[dict[str, nn.Parameter]]:
-    """Return the trained parameters of each optimizer by name. The first also gets those that no optimizer has."""
+    """Return each optimizer's trainable parameters by name. Parameters without an optimizer go to the first one."""
     names = {id(p): name for name, p in module.named_parameters()}
     owners: dict[int, int] = {}
     for number, optimizer in enumerate(optimizers):
         for parameter in (p for group in optimizer.param_groups for p in group["params"] if p.requires_grad):
             if id(parameter) not in names:
                 raise UsageError(
-                    "the optimizer has parameters that the module has not: give a module that holds them all."
+                    "The optimizer has parameters that are not in the module. Pass a module that contains all of them, "
+                    "such as a torch.nn.ModuleList."
                 )
             if owners.setdefault(id(parameter), number) != number:
-                raise UsageError(f"{names[id(parameter)]} belongs to two optimizers. Give each parameter to only one.")
+                raise UsageError(
+                    f"Parameter {names[id(parameter)]} belongs to two optimizers. Assign each parameter to only one."
+                )
     groups: list[dict[str, nn.Parameter]] = [{} for _ in optimizers]
     for parameter in trained_parameters(module):
         groups[owners.get(id(parameter), 0)][names[id(parameter)]] = parameter
     if not all(groups):
-        raise UsageError(f"optimizer {groups.index({})} has no parameter that requires a gradient. Remove it.")
+        raise UsageError(f"Optimizer {groups.index({})} has no parameter that requires a gradient. Remove it.")
     return groups
 
 
-def _chosen(strategy: str | Strategy, options: Mapping[str, Any], steps_per_epoch: int | None) -> Strategy:
+def _resolve_strategy(strategy: str | Strategy, options: Mapping[str, Any], steps_per_epoch: int | None) -> Strategy:
     if isinstance(strategy, str):
-        takes = catalogue.find(strategy).takes
-        if unknown := sorted(options.keys() - takes.keys()):
+        accepted = catalogue.find(strategy).takes
+        if unknown := sorted(options.keys() - accepted.keys()):
             raise UsageError(
-                f"{strategy} has no option {unknown[0]}: it has {', '.join(map(to_standard_name, takes))}."
+                f"Strategy {strategy} has no option {unknown[0]}. Its options are: "
+                f"{', '.join(map(to_standard_name, accepted))}."
             )
         strategy = catalogue.strategy(strategy, DEFAULT_RULE, options)
     elif options or isinstance(strategy, type) or rule_of(strategy) not in (None, DEFAULT_RULE, SIGNED_RULE):
-        raise UsageError("give a strategy object its options, but no rule, which is your optimizer: DiLoCo(every=100).")
+        raise UsageError(
+            "spread does not accept a strategy class, a strategy object with a rule, or an object with separate "
+            "options. Pass a name, or an object such as DiLoCo(every=100). Your optimizer replaces the rule."
+        )
     capabilities = capabilities_of(strategy)
     if capabilities.controls_steps or not capabilities.self_contained:
         raise UsageError(
-            f"this strategy needs the loop of anabranch.fit: here use one of {', '.join(catalogue.SELF_CONTAINED)}, "
-            "without balance, overlap, push or take_part."
+            "spread does not support this strategy or one of its options. Use anabranch.fit, or choose one of "
+            f"{', '.join(catalogue.SELF_CONTAINED)} without the options balance, overlap, push and client_fraction."
         )
     if steps_per_epoch is not None and steps_per_epoch < 1:
-        raise UsageError(f"steps_per_epoch is {steps_per_epoch}: it must be 1 or more.")
+        raise UsageError(f"steps_per_epoch must be at least 1, got {steps_per_epoch}.")
     if isinstance(strategy, PostLocal) and None in (steps_per_epoch, strategy.local_after):
-        raise UsageError("post-local changes after some epochs: give local_after and steps_per_epoch.")
+        raise UsageError(
+            "The post-local strategy needs to know when to switch to local steps. Pass both local_after (in epochs) "
+            "and steps_per_epoch."
+        )
     if steps_per_epoch is None and getattr(strategy, "every", 1) is None:
         raise UsageError(
-            "this strategy averages once an epoch, whose end it cannot see: give every, or steps_per_epoch."
+            "This strategy averages once per epoch, but spread does not know the length of an epoch. Pass "
+            "steps_per_epoch, or set the averaging interval with every."
         )
     return strategy
 
 
 class Spread:
-    """A strategy that follows the steps of the user's optimizers. `anabranch.spread` returns it.
+    """A handle to the strategy that `anabranch.spread` has attached to your optimizers.
+
+    Create it with `anabranch.spread`, not directly. As a context manager, it calls `finish` when the block ends
+    normally. If the block raises an exception, it removes its hooks and reports the failure to the other ranks. Use
+    `state_dict` and `load_state_dict` to save and resume training.
 
     Attributes:
-        rank: The rank of this process.
-        size: The number of ranks.
+        rank: Rank of this process, from 0 to `size` - 1.
+        size: Number of ranks.
     """
 
     def __init__(
@@ -180,9 +228,9 @@ class Spread:
             self._undo.enter_context(runner.hooked())
         self._undo.enter_context(module.register_forward_pre_hook(NoSyncHook(module, self._undo, buffers)))
         hook = LoadHook(self._announce_load)
-        for part in module.modules():
-            if not isinstance(part, torch.jit.ScriptModule):
-                self._undo.enter_context(part.register_load_state_dict_post_hook(hook))  # type: ignore[no-untyped-call]
+        for submodule in module.modules():
+            if not isinstance(submodule, torch.jit.ScriptModule):
+                self._undo.enter_context(submodule.register_load_state_dict_post_hook(hook))  # type: ignore[no-untyped-call]
 
     def __enter__(self) -> Self:
         return self
@@ -195,11 +243,14 @@ class Spread:
                 self._undo.__exit__(*failure)
 
     def finish(self) -> None:
-        """End the last round, give all ranks rank 0's buffers, compare their weights and remove the hooks. Collective.
+        """Synchronize the ranks a last time and remove the hooks. Every rank must call this method.
+
+        It completes the strategy's current round, broadcasts rank 0's buffers and checks that all ranks have the same
+        weights. Further calls do nothing.
 
         Raises:
-            UsageError: The ranks have not made equally many steps, or hold different weights.
-            DivergedError: The weights are not finite.
+            UsageError: The ranks have taken different numbers of steps, or have different weights.
+            DivergedError: The weights are infinite or NaN.
         """
         if self._finished:
             return
@@ -213,47 +264,55 @@ class Spread:
 
     @with_default_modes
     def state_dict(self) -> dict[str, Tensor]:
-        """Return a copy of this rank's weights, its buffers and the state of its strategy, without communicating.
+        """Return a copy of this rank's weights, buffers and strategy state. This method does not communicate.
 
-        To resume exactly, each rank saves its own, with the state of its optimizers, after the same step.
+        The state can differ between ranks and does not include the optimizers. To resume exactly, every rank must save
+        its own state and its optimizers' state dicts after the same step.
         """
         header = {"format": STATE_FORMAT, "strategy": self._name, "optimizers": len(self._runners)}
         state = {_HEADER: extra_state.encode(_HEADER, header)}
         with torch.no_grad():
             for number, runner in enumerate(self._runners):
-                state |= {_prefix(number) + name: tensor for name, tensor in runner.state().items()}
+                state |= {_get_key_prefix(number) + name: tensor for name, tensor in runner.state().items()}
             return state | {_MODULE + name: tensor.clone() for name, tensor in self._state.tensors().items()}
 
     @with_default_modes
     def load_state_dict(self, state: Mapping[str, Tensor]) -> None:
-        """Resume from what `state_dict` has returned on this rank. Collective.
+        """Restore the weights, buffers and strategy state. Every rank must call this method.
+
+        Args:
+            state: The result of `state_dict` on the same rank.
 
         Raises:
-            UsageError: The state belongs to another strategy or module.
+            UsageError: The state was saved with a different strategy, module or number of optimizers.
         """
         self._check_header(state)
-        prefixes = [_prefix(number) for number in range(1, len(self._runners))]
+        prefixes = [_get_key_prefix(number) for number in range(1, len(self._runners))]
         first = {name: x for name, x in state.items() if not name.startswith((_HEADER, _MODULE, *prefixes))}
-        parts = [first, *(_entries(state, prefix) for prefix in prefixes)]
+        runner_states = [first, *(_select_entries(state, prefix) for prefix in prefixes)]
         with torch.no_grad():
-            for runner, part in zip(self._runners, parts, strict=True):
-                runner.check_state(part)
+            for runner, runner_state in zip(self._runners, runner_states, strict=True):
+                runner.check_state(runner_state)
         with self._guard():
             if _HEADER in state:
-                self._state.load(_entries(state, _MODULE))
-            for runner, part in zip(self._runners, parts, strict=True):
-                runner.load(part)
+                self._state.load(_select_entries(state, _MODULE))
+            for runner, runner_state in zip(self._runners, runner_states, strict=True):
+                runner.load(runner_state)
 
     def _check_header(self, state: Mapping[str, Tensor]) -> None:
         if _HEADER not in state:
             return
         header = extra_state.decode(state[_HEADER], torch.device("cpu"))
         if header["format"] > STATE_FORMAT:
-            raise UsageError(f"the state has format {header['format']}, which needs a newer version of Anabranch.")
+            raise UsageError(
+                f"The state dict has format {header['format']}, which this version of Anabranch cannot read. Upgrade "
+                "Anabranch."
+            )
         if (header["strategy"], header["optimizers"]) != (self._name, len(self._runners)):
             raise UsageError(
-                f"the state was saved with strategy {header['strategy']} and {header['optimizers']} optimizer(s), but "
-                f"this loop has {self._name} and {len(self._runners)}. Resume with the same, or load only the module."
+                f"The state dict was saved with strategy {header['strategy']} and {header['optimizers']} optimizer(s), "
+                f"but this loop uses {self._name} and {len(self._runners)}. Resume with the same strategy and "
+                "optimizers, or load only the module's weights."
             )
 
     def _announce_load(self) -> None:
@@ -266,14 +325,14 @@ class Spread:
             try:
                 yield
             except BaseException:
-                with self._undo:  # reports the error to the other ranks, or raises the one that they have reported
+                with self._undo:  # reports the error to the other ranks, or raises an error that they have reported
                     raise
 
 
-def _prefix(number: int) -> str:
-    """Return the prefix of the entries that belong to optimizer `number`."""
+def _get_key_prefix(number: int) -> str:
+    """Return the prefix of the state dict keys that belong to optimizer `number`."""
     return f"{number}/" if number else ""
 
 
-def _entries(state: Mapping[str, Tensor], prefix: str) -> dict[str, Tensor]:
+def _select_entries(state: Mapping[str, Tensor], prefix: str) -> dict[str, Tensor]:
     return {name.removeprefix(prefix): tensor for name, tensor in state.items() if name.startswith(prefix)}

@@ -1,7 +1,7 @@
-"""One strategy, driven by the steps of one of the user's optimizers.
+"""Execution of a strategy, driven by the steps of one of the user's optimizers.
 
-A strategy is a loop itself, the same code that `fit` runs. Here it runs in a greenlet, which pauses where it wants a
-batch and where it would update the weights. The hooks before and after the optimizer's step resume it.
+A strategy is itself a training loop, the same code that `fit` runs. Here it runs in a greenlet, which pauses whenever
+the strategy needs a batch or would update the weights. Hooks before and after the optimizer's step resume it.
 """
 
 import copy
@@ -35,10 +35,10 @@ from anabranch.utils.notices import notice
 
 _EDITS = "edits"
 _UNEQUAL_LOADS = (
-    "only some ranks have loaded weights into the module, or they have loaded different ones. Load the same weights on "
-    "every rank, or load before spread, which gives all ranks those of rank 0."
+    "Only some ranks have loaded weights into the module, or they have loaded different weights. Load the same weights "
+    "on every rank, or load them before calling spread, which broadcasts rank 0's weights."
 )
-_CHECK_EVERY = 1024  # steps between two comparisons of the ranks' weights, after the powers of two below it
+_CHECK_EVERY = 1024  # steps between two comparisons of the ranks' weights; they are also compared at powers of two
 
 
 @dataclass(frozen=True)
@@ -46,7 +46,7 @@ class Setup:
     """The objects that the runners of one module share.
 
     Attributes:
-        guard: Surrounds each hook, and reports its errors to the other ranks.
+        guard: Context manager that wraps each hook and reports its errors to the other ranks.
     """
 
     module: nn.Module
@@ -58,14 +58,14 @@ class Setup:
 
 
 @dataclass(frozen=True)
-class _Agreement:
-    """The result of comparing the ranks before an exchange.
+class _GroupStatus:
+    """The status flags of all ranks, combined by an allreduce before the strategy communicates.
 
     Attributes:
-        any_loaded: Some rank has replaced its weights.
-        all_loaded: So have the others, unless the values that they loaded were their own.
-        announced: Some rank has replaced them with `load_state_dict`.
-        buffers_changed: Some rank has changed a buffer that is to be broadcast.
+        any_loaded: Whether any rank has replaced its weights.
+        all_loaded: Whether every rank has replaced its weights or called `load_state_dict`.
+        announced: Whether any rank has replaced its weights with `load_state_dict`.
+        buffers_changed: Whether any rank has changed a buffer that must be broadcast.
         frozen: Indices of the parameters that are frozen on all ranks.
     """
 
@@ -77,33 +77,36 @@ class _Agreement:
 
 
 class Runner:
-    """Runs `strategy` on `parameters` whenever optimizer `number` of `setup` steps. Construction is collective."""
+    """A driver that advances `strategy` on `parameters` whenever one of the user's optimizers takes a step.
+
+    `number` is the index of that optimizer in `setup.optimizers`. Construction is collective.
+    """
 
     def __init__(self, setup: Setup, number: int, parameters: Mapping[str, nn.Parameter], strategy: Strategy) -> None:
-        self._setup, self._number, self._named, self._strategy = setup, number, parameters, strategy
+        self._setup, self._number, self._named_parameters, self._strategy = setup, number, parameters, strategy
         self._optimizer = setup.optimizers[number]
         self._built_in = bool(catalogue.name_of(strategy))
         self.flat = FlatParameters(list(parameters.values()), master=True)
         self._comm = reaching(setup.comm, self.flat.weights.device)
         self._ids = {id(p) for p in self.flat.parameters}
         self._mask_length = len(list(setup.module.parameters()))  # equal for all runners, in case ranks mix them up
-        self.edits = Edits(self.flat, {id(p) for p in self._optimized()})
+        self.edits = Edits(self.flat, {id(p) for p in self._iter_optimized()})
         # FedProx asks for a gradient only to add its own term, and must not communicate for that.
-        agree = None if isinstance(strategy, Averaging) else self._agree_on_gradient
+        agree = None if isinstance(strategy, Averaging) else self._sync_before_gradient
         self._loop = OwnLoop(self.flat, self._optimizer, sparse_parameters(setup.module, self.flat.parameters), agree)
-        self._agreement: _Agreement | None = None
+        self._agreement: _GroupStatus | None = None
         self._shared_frozen: set[int] = set()
         self._lockstep = self._prepared = False
         self._start(TaskState())
 
     @property
     def steps(self) -> int:
-        """The number of steps so far."""
+        """The number of optimizer steps taken so far."""
         return self._task.steps
 
     @contextmanager
     def hooked(self) -> Iterator[None]:
-        """Follow the optimizer's steps within the context."""
+        """Install the hooks on the optimizer's steps for the duration of the context."""
         with ExitStack() as stack:
             stack.enter_context(self._optimizer.register_step_pre_hook(self._on_step))
             stack.enter_context(self._optimizer.register_step_post_hook(self._on_step_end))
@@ -111,11 +114,11 @@ class Runner:
             yield
 
     def finish(self) -> bool:
-        """Let the strategy end its last round. Return whether a rank has just loaded weights. Collective."""
+        """Let the strategy complete its last round, and return whether any rank has just loaded weights. Collective."""
         self.flat.pull(freeze=False)  # a GAN may end with one network frozen, whose last round still counts
         self._inspect(self.edits, any_size=True)
         self._loop.finishing, self._agreement = True, None
-        announced = self._agree().announced
+        announced = self._sync_status().announced
         self._resume_after_update()
         return announced
 
@@ -123,7 +126,7 @@ class Runner:
         """Return a copy of the weights and of the strategy's state, without communicating."""
         self.flat.pull(freeze=False)
         self._inspect(edits := copy.copy(self.edits))  # the loop may still undo its edits
-        # A built-in strategy keeps what it needs to send an unfinished message again.
+        # A built-in strategy's state is enough to resend a message that is in flight, so there is no need to wait.
         tensors = self._task.state(settle=not self._built_in).tensors | {_EDITS: edits.state()}
         return {"steps": torch.tensor(self.steps, device="cpu")} | {name: x.clone() for name, x in tensors.items()}
 
@@ -131,18 +134,18 @@ class Runner:
         """Raise a `UsageError` unless `state` has the entries of this strategy and these parameters."""
         optional: tuple[str, ...] = (_EDITS, CORRECTION)
         expected = {name: x for name, x in self.state().items() if not name.startswith((*optional, "optimizer."))}
-        wrong = [name for name, x in expected.items() if name not in state or state[name].shape != x.shape]
+        mismatched = [name for name, x in expected.items() if name not in state or state[name].shape != x.shape]
         if self._built_in:  # other strategies may add entries as they run
             optional += tuple(f"optimizer.{number}." for number in range(self._task.outer_optimizers))
-            wrong += [name for name in state if name not in expected and not name.startswith(optional)]
-        if wrong:
+            mismatched += [name for name in state if name not in expected and not name.startswith(optional)]
+        if mismatched:
             raise UsageError(
-                f"the state's entry '{wrong[0]}' is missing, unexpected or of another size. Load a state that was "
-                "saved with the same strategy, options and module."
+                f"The state dict entry '{mismatched[0]}' is missing, unexpected or of the wrong shape. Load a state "
+                "dict that was saved with the same strategy, options and module."
             )
 
     def load(self, state: Mapping[str, Tensor]) -> None:
-        """Resume from what `state` has returned. Collective."""
+        """Restore the weights and the strategy from a checkpoint that the method `state` returned. Collective."""
         self.flat.pull()
         self._task.settle()
         self._agreement = None
@@ -157,14 +160,14 @@ class Runner:
         self._task = task = OwnTask(self._loop, self._setup.steps_per_epoch, state)
         # The built-in strategies send messages on all ranks in the same step. Others need not.
         exchanges = ("allreduce", "allgather", *(("isend", "irecv") if self._built_in else ()))
-        comm = cast(Communicator, CheckedCommunicator(self._comm, exchanges, self._agree))
+        comm = cast(Communicator, CheckedCommunicator(self._comm, exchanges, self._sync_status))
 
         def run() -> None:
             for _ in self._strategy.run(task, comm):
                 pass
 
-        self._program = greenlet(run)
-        self._program.switch()
+        self._greenlet = greenlet(run)
+        self._greenlet.switch()
         self.flat.push()
 
     def _on_scaler_step(self, step: ScalerStep) -> None:
@@ -178,7 +181,7 @@ class Runner:
 
     def _on_step(self, _: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         prepared, self._prepared = self._prepared, False
-        if prepared or self._loop.updating:  # a subclass's step may call that of its base, and both have the hooks
+        if prepared or self._loop.updating:  # a subclass's step may call super().step(), which runs the hooks again
             return None
         closure = args[1] if len(args) > 1 else kwargs.get("closure")
         if closure is None:
@@ -193,7 +196,8 @@ class Runner:
                     self._begin_step()
                 elif self._loop.replaced:
                     raise UsageError(
-                        "this optimizer computes several gradients in a step: use a strategy that averages weights."
+                        "This optimizer evaluates its closure several times per step, which does not work with a "
+                        "strategy that shares gradients. Use a strategy that averages weights, such as 'averaging'."
                     )
             return loss
 
@@ -212,13 +216,13 @@ class Runner:
             self._restart_if_edited()
         self._loop.used = [p.grad is not None for p in self.flat.parameters]
         self._loop.overflow, self._agreement, self._lockstep = overflow, None, False
-        self._program.switch()
+        self._greenlet.switch()
         self.flat.push()
 
     def _restart_if_edited(self) -> None:
-        """Before the first step, let the strategy start from weights that all ranks have changed alike. Collective."""
+        """Restart the strategy if all ranks made the same change to the weights before the first step. Collective."""
         self._agreement = None
-        agreement = self._agree()
+        agreement = self._sync_status()
         self.edits.clear()
         if agreement.any_loaded and not find_differences(self._comm, {"": self.flat.weights}):
             self._start(TaskState())
@@ -226,19 +230,19 @@ class Runner:
             raise UsageError(_UNEQUAL_LOADS)
 
     def _end_step(self) -> None:
-        """Run the strategy from the update to its next batch."""
+        """Run the strategy from the weight update until it requests the next batch."""
         if not self._loop.updating:
             return
         self.flat.pull()
         self.edits.record_step()
         if self.edits.loaded and self._comm.size == 1:
-            self._agree()  # no exchange would do it
+            self._sync_status()  # with a single rank, no communication triggers this call
         self._resume_after_update()
         steps = self.steps
         loaded = self._agreement is not None and self._agreement.announced
         if self._lockstep and (loaded or steps.bit_count() == 1 or steps % _CHECK_EVERY == 0):
-            # Ranks that make the same updates never find back together: report it now, not after hours.
-            check_same_weights(self._comm, self._named, self._setup.optimizers, steps, loaded=loaded)
+            # Ranks that apply identical updates never recover from a mismatch, so it is reported early.
+            check_same_weights(self._comm, self._named_parameters, self._setup.optimizers, steps, loaded=loaded)
             self.flat.pull()
         self.edits.record_exchange()
 
@@ -246,7 +250,7 @@ class Runner:
         """Resume the strategy, and keep it from treating loaded weights as an update."""
         weights, edits = self.flat.weights, self.edits
         local = weights.clone() if (edits.loaded or edits.announced) and not self._lockstep else None
-        self._program.switch()
+        self._greenlet.switch()
         agreement = self._agreement
         if agreement is None:
             if local is not None and edits.loaded and self._built_in:
@@ -254,11 +258,14 @@ class Runner:
         else:
             edits.clear()
             if not self._lockstep:
-                self._act_on(agreement, local)
+                self._apply_agreement(agreement, local)
         self.flat.push()
 
-    def _act_on(self, agreement: _Agreement, local: Tensor | None) -> None:
-        """Average newly frozen parameters. If all ranks have loaded weights, restart from the mean of `local`."""
+    def _apply_agreement(self, agreement: _GroupStatus, local: Tensor | None) -> None:
+        """Average newly frozen parameters across ranks, and restart the strategy if all ranks have loaded weights.
+
+        The restart uses the mean over the ranks of `local`, the weights before the strategy's update.
+        """
         newly_frozen, self._shared_frozen = sorted(agreement.frozen - self._shared_frozen), agreement.frozen
         for index in newly_frozen:
             self._average(self.flat.parameters[index])
@@ -266,60 +273,62 @@ class Runner:
             raise UsageError(_UNEQUAL_LOADS)
         if not (agreement.any_loaded and agreement.all_loaded):
             return
-        assert local is not None  # this rank is among those that have loaded
+        assert local is not None  # all ranks have loaded weights, including this one
         self._task.settle()
         if self.steps:
             self._average(local)
         self.flat.weights.copy_(local)
         if not self._loop.finishing:
             if not agreement.announced:
-                notice("the weights were replaced between two steps. The strategy restarts from the new weights.")
+                notice("The weights were replaced between two steps. The strategy restarts from the new weights.")
             self._start(TaskState((), self.steps))
 
     def _average(self, tensor: Tensor) -> None:
-        """Replace `tensor` by its mean over the ranks, and keep its bits if they agree. Collective."""
+        """Replace `tensor` by its mean over the ranks, unless it is already bitwise identical on all. Collective."""
         if find_differences(self._comm, {"": tensor}):
             self._comm.allreduce(mean := tensor.detach().to(self.flat.weights.dtype).flatten(), "mean")
             tensor.copy_(mean.view(tensor.shape))
 
-    def _agree_on_gradient(self) -> None:
-        if self._agree().buffers_changed:
+    def _sync_before_gradient(self) -> None:
+        if self._sync_status().buffers_changed:
             self._setup.buffers.share(self._comm)
         self._lockstep = self._built_in
 
-    def _agree(self) -> _Agreement:
-        """Compare the ranks before the first exchange of a step. Collective."""
+    def _sync_status(self) -> _GroupStatus:
+        """Combine the status flags of all ranks once per step, and check that their step counts match. Collective."""
         if self._agreement:
             return self._agreement
         loop, edits, count = self._loop, self.edits, len(self.flat.parameters)
-        place = 2 * self.steps + loop.finishing
+        position = 2 * self.steps + loop.finishing
         flags = [loop.overflow, edits.loaded, not (edits.loaded or edits.announced), edits.loaded and edits.announced]
         flags.append(self._setup.buffers.is_due())
         padding = [False] * (self._mask_length - count)
         masks = [*loop.used, *(index not in self.flat.frozen for index in range(count)), *padding, *padding]
-        message = torch.tensor([place, -place, self._number, -self._number, *flags, *masks], device="cpu")
+        message = torch.tensor([position, -position, self._number, -self._number, *flags, *masks], device="cpu")
         self._comm.allreduce(message, "max")
-        last, first, highest, lowest, overflow, any_loaded, some_not, announced, buffers, *maxima = message.tolist()
+        last, first, highest, lowest, overflow, any_loaded, any_unloaded, announced, buffers, *maxima = message.tolist()
         if last + first or highest + lowest:
             raise UsageError(
-                f"one rank has ended after {-first // 2:,} steps, and another has made more: give all ranks equally "
-                "many batches, as DistributedSampler does, and call the same optimizers in the same order."
+                f"The ranks are out of sync: one rank is at step {-first // 2:,}, while another is further ahead or "
+                "stepping another optimizer. Give all ranks the same number of batches, as DistributedSampler does, "
+                "and step the same optimizers in the same order."
             )
         if not loop.updating:
             loop.used, loop.overflow = [bool(used) for used in maxima[:count]], bool(overflow)
         frozen = {index for index in range(count) if not maxima[count + index]}
-        self._agreement = _Agreement(bool(any_loaded), not some_not, bool(announced), bool(buffers), frozen)
+        self._agreement = _GroupStatus(bool(any_loaded), not any_unloaded, bool(announced), bool(buffers), frozen)
         return self._agreement
 
     def _inspect(self, edits: Edits, *, any_size: bool = False) -> None:
-        if edits.announced or not self._lockstep:  # inspecting waits for a GPU, and lockstep has its checksums
+        # Inspection forces a GPU synchronization, and strategies that share gradients are covered by checksums.
+        if edits.announced or not self._lockstep:
             edits.inspect(any_size=any_size)
 
     def _check_parameters(self) -> None:
-        if any(p.requires_grad and id(p) not in self._ids for p in self._optimized()):
+        if any(p.requires_grad and id(p) not in self._ids for p in self._iter_optimized()):
             raise UsageError(
-                "a parameter was unfrozen or added after spread, so the ranks would not share it. Call finish() first, "
-                "and then spread again."
+                "A parameter was unfrozen or added after spread was called, so it would not be synchronized. Call "
+                "finish(), and then call spread again."
             )
         if self.edits.announced and not self._ids <= {id(p) for p in self._setup.module.parameters()}:
             raise UsageError(
@@ -327,5 +336,5 @@ class Runner:
                 "creating the optimizer."
             )
 
-    def _optimized(self) -> Iterator[Tensor]:
+    def _iter_optimized(self) -> Iterator[Tensor]:
         return (p for group in self._optimizer.param_groups for p in group["params"])

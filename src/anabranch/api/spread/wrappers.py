@@ -1,4 +1,4 @@
-"""Handling of DDP and other wrappers, buffer broadcasts, and the check that ranks agree."""
+"""Support for `spread`: handling of DDP and optimizer wrappers, buffer broadcasts, and weight consistency checks."""
 
 import gc
 import sys
@@ -18,14 +18,12 @@ from anabranch.errors import DivergedError, UsageError
 from anabranch.models.state import ModuleState, fingerprint, is_dense
 from anabranch.utils.notices import notice
 
-# The broadcast of rank 0's buffers after each step, by which `allreduce` equals `DistributedDataParallel`.
-
 
 class BufferBroadcast:
-    """Keeps the buffers of `module` equal on all ranks, if `enabled`.
+    """The broadcast of rank 0's buffers after each step, which makes `allreduce` match `DistributedDataParallel`.
 
-    Two things save messages without changing the result. The statistics of torch's batch normalization are left out,
-    because training does not read them. And nothing is sent while no rank has changed a buffer.
+    Two optimizations save messages without changing the result. The running statistics of torch's batch normalization
+    are skipped, because training does not read them. And nothing is sent as long as no rank has changed a buffer.
     """
 
     def __init__(self, module: nn.Module, *, enabled: bool) -> None:
@@ -39,11 +37,11 @@ class BufferBroadcast:
         self._shared = self._fingerprint()
 
     def is_due(self) -> bool:
-        """Return whether this rank has changed a buffer since the last `share`."""
+        """Return whether this rank has changed a buffer since the last broadcast."""
         return self.enabled and self._fingerprint() != self._shared
 
     def share(self, comm: Communicator) -> None:
-        """Give all ranks rank 0's buffers. Collective."""
+        """Broadcast the buffers from rank 0. Collective."""
         self._state.load_buffers(share_named_tensors(comm, self._buffers()))
         self._shared = self._fingerprint()
 
@@ -64,10 +62,10 @@ class BufferBroadcast:
 _DISTRIBUTED_OPTIMIZERS = {"ZeroRedundancyOptimizer", "PostLocalSGDOptimizer"}
 
 
-def unwrap_optimizers(given: Any) -> list[Optimizer]:
-    """Return the torch optimizers in `given`: one or a sequence, each perhaps in a Lightning or Accelerate wrapper."""
+def unwrap_optimizers(wrapped: Any) -> list[Optimizer]:
+    """Convert one optimizer or a sequence of them to a list, removing any Lightning or Accelerate wrappers."""
     optimizers = []
-    for optimizer in given if isinstance(given, Sequence) else [given]:
+    for optimizer in wrapped if isinstance(wrapped, Sequence) else [wrapped]:
         while hasattr(optimizer, "optimizer"):
             optimizer = optimizer.optimizer
         kind = type(optimizer).__name__
@@ -82,62 +80,68 @@ def unwrap_optimizers(given: Any) -> list[Optimizer]:
             )
         optimizers.append(optimizer)
     if not optimizers:
-        raise UsageError("the list of optimizers is empty. Pass at least one.")
+        raise UsageError("The list of optimizers is empty. Pass at least one.")
     return optimizers
 
 
 def check_module(module: nn.Module) -> None:
-    """Raise a `UsageError` unless this rank has all the values of `module`."""
+    """Raise a `UsageError` if `module` is a TorchScript module or has sharded or uninitialized parameters."""
     if isinstance(module, torch.jit.ScriptModule):
-        raise UsageError("a TorchScript module takes no hooks. Pass the original module, or use torch.compile.")
+        raise UsageError(
+            "spread does not support TorchScript modules, which cannot have hooks. Pass the original module, or use "
+            "torch.compile."
+        )
     sharded = any("FullyShardedDataParallel" in _class_names(part) for part in module.modules())
     for name, parameter in module.named_parameters():
         if sharded or "DTensor" in _class_names(parameter) or getattr(parameter, "_is_flat_param", False):
             raise UsageError(
-                f"parameter {name} is sharded (FSDP or tensor parallelism), but a strategy needs the whole module on "
+                f"Parameter {name} is sharded (FSDP or tensor parallelism), but spread needs the full module on "
                 "every rank. Pass the module without sharding."
             )
         if parameter.is_meta or isinstance(parameter, nn.UninitializedParameter):
-            raise UsageError(f"parameter {name} has no values yet. Initialize the module, or let it see a batch first.")
+            raise UsageError(
+                f"Parameter {name} is uninitialized or on the meta device. Initialize the module, or run one forward "
+                "pass if it has lazy layers."
+            )
 
 
 def _class_names(value: object) -> set[str]:
-    """Return the names of all base classes. Importing the classes themselves would take a second."""
+    """Return the names of the class of `value` and its bases, to test for classes that are slow to import."""
     return {kind.__name__ for kind in type(value).__mro__}
 
 
 class NoSyncHook:
     """A forward pre-hook that stops `DistributedDataParallel` from averaging gradients until `undo` closes.
 
-    If that wrapper does not broadcast buffers, the hook turns off `buffers`, too.
+    If the DDP wrapper has `broadcast_buffers=False`, the hook also disables the broadcast `buffers`.
     """
 
     def __init__(self, module: nn.Module, undo: ExitStack, buffers: BufferBroadcast | None = None) -> None:
         self._undo, self._buffers = undo, buffers
         for part in module.modules():
-            self._silence(part)
+            self._disable_sync(part)
         if "torch._dynamo" in sys.modules and next(module.parameters(), None) is not None:
             # Code that was compiled earlier does not call new hooks, so look for a wrapper now.
             for wrapper in [x for x in gc.get_objects() if issubclass(type(x), DistributedDataParallel)]:
                 if hasattr(wrapper, "reducer") and any(part is module for part in wrapper.modules()):
-                    self._silence(wrapper)
+                    self._disable_sync(wrapper)
 
     def __call__(self, *_: object) -> None:
-        """Find a wrapper outside the module. It is only visible while it calls the module."""
-        self._silence(DistributedDataParallel._active_ddp_module)
+        """Disable a DDP wrapper around the module, which can be detected only during its forward pass."""
+        self._disable_sync(DistributedDataParallel._active_ddp_module)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Give a copy of the module, such as a moving average, a hook without the ranks' connections."""
+        """Pickle or copy as a hook that holds no communicator, so that the module can be saved or deep-copied."""
         return type(self), (nn.Module(), ExitStack())
 
-    def _silence(self, wrapper: nn.Module | None) -> None:
+    def _disable_sync(self, wrapper: nn.Module | None) -> None:
         if isinstance(wrapper, DistributedDataParallel) and wrapper.require_backward_grad_sync:
             if self._buffers and not wrapper.broadcast_buffers:
                 self._buffers.enabled = False
             if wrapper.static_graph and not wrapper._static_graph_delay_allreduce_enqueued:
                 raise UsageError(
-                    "DistributedDataParallel(static_graph=True) cannot be kept from averaging gradients. Call the "
-                    "module without that wrapper: spread does not need it, also not for activation checkpointing."
+                    "spread cannot disable the gradient averaging of DistributedDataParallel(static_graph=True). "
+                    "Remove that wrapper. spread does not need it, even with activation checkpointing."
                 )
             self._undo.enter_context(wrapper.no_sync())
 
@@ -149,7 +153,6 @@ class LoadHook:
         self._callback = callback
 
     def __call__(self, *_: object) -> None:
-        """Report the call."""
         if self._callback:
             self._callback()
 
@@ -157,7 +160,7 @@ class LoadHook:
         return type(self), ()
 
 
-_ROUNDING = 1e-6  # of a parameter's largest element
+_ROUNDING = 1e-6  # tolerance, relative to a parameter's largest element
 
 
 def find_differences(comm: Communicator, tensors: Mapping[str, Tensor]) -> list[str]:
@@ -167,19 +170,21 @@ def find_differences(comm: Communicator, tensors: Mapping[str, Tensor]) -> list[
     contents = (x.detach().cpu().contiguous().view(-1).view(torch.uint8).numpy() for x in tensors.values())
     sums = torch.tensor([zlib.crc32(content.data) for content in contents], device="cpu")
     comm.allreduce(extremes := torch.stack([sums, -sums]), "max")
-    return [name for name, gap in zip(tensors, extremes.sum(0).tolist(), strict=True) if gap]
+    return [name for name, difference in zip(tensors, extremes.sum(0).tolist(), strict=True) if difference]
 
 
 def check_same_weights(
     comm: Communicator, parameters: Mapping[str, Tensor], optimizers: Sequence[Optimizer], steps: int, *, loaded: bool
 ) -> None:
-    """Make sure that `parameters` are finite and equal on all ranks. Collective.
+    """Raise an error unless `parameters` are finite and equal on all ranks. Collective.
+
+    Differences within rounding error are fixed by copying rank 0's values.
 
     Args:
-        comm: The ranks.
-        parameters: The parameters, by name.
-        optimizers: All optimizers that `spread` was given.
-        steps: How many steps they have made.
+        comm: Communicator of all ranks.
+        parameters: Parameters by name.
+        optimizers: All optimizers that were passed to `spread`.
+        steps: Number of optimizer steps taken so far.
         loaded: Whether any rank has just loaded weights.
     """
     optimized = {id(p) for optimizer in optimizers for group in optimizer.param_groups for p in group["params"]}
@@ -189,25 +194,28 @@ def check_same_weights(
     comm.allreduce(finite, "sum")
     if int(finite) < comm.size:
         raise DivergedError(
-            f"a gradient or weight became infinite or NaN by step {steps:,}: {DivergedError.remedy}, or look for "
-            "extreme values in the data."
+            f"A gradient or weight became infinite or NaN by step {steps:,}. Check the data for extreme values, or "
+            f"{DivergedError.remedy}."
         )
     differing = {name: parameters[name].detach() for name in find_differences(comm, parameters)}
     if not differing:
         return
     cause = _find_cause(comm, {name: parameters[name] for name in differing}, optimizers, steps, loaded=loaded)
-    first = share_named_tensors(comm, differing)
-    pairs = [(x.cpu().double(), first[name].double()) for name, x in differing.items()]
+    leader_values = share_named_tensors(comm, differing)
+    pairs = [(x.cpu().double(), leader_values[name].double()) for name, x in differing.items()]
     close = all((x - y).abs().max() <= _ROUNDING * y.abs().max() for x, y in pairs)
     if cause or not all(gather_all(comm, close)):
         cause = cause or (
             "Something has changed them differently on each rank, such as the loop itself, a forward pass that writes "
             "to its weights, or different optimizer settings or states. Apply the same changes on all ranks."
         )
-        raise UsageError(f"the ranks have different values of {next(iter(differing))} after {steps:,} steps. {cause}")
+        raise UsageError(f"The ranks have different values of {next(iter(differing))} after {steps:,} steps. {cause}")
     for name, tensor in differing.items():
-        tensor.copy_(first[name])
-    notice("the ranks' weights differed by rounding, as they can on different processors. All now have rank 0's.")
+        tensor.copy_(leader_values[name])
+    notice(
+        "The ranks' weights differed by rounding errors, which can happen on different processors. All ranks now use "
+        "rank 0's weights."
+    )
 
 
 def _find_cause(
@@ -217,15 +225,15 @@ def _find_cause(
     rates = gather_all(comm, [float(group.get("lr") or 0) for group in groups])
     optimized = {id(p) for group in groups for p in group["params"]}
     if loaded:
-        return "They have loaded different weights. Load the same weights on every rank, or load before spread."
+        return "They have loaded different weights. Load the same weights on every rank, or load before calling spread."
     if not steps:
         return (
-            "The weights were changed, but step() of the optimizer that spread was given has never been called. If it "
-            "wraps another optimizer, as SAM does, pass the inner one."
+            "The weights changed, but step() was never called on the optimizer passed to spread. If that optimizer "
+            "wraps another one, as SAM does, pass the inner one."
         )
-    if foreign := [name for name, p in differing.items() if p.requires_grad and id(p) not in optimized]:
+    if unoptimized := [name for name, p in differing.items() if p.requires_grad and id(p) not in optimized]:
         return (
-            f"{foreign[0]} belongs to no optimizer that spread was given. Pass all optimizers of the module: "
+            f"{unoptimized[0]} is not in any optimizer passed to spread. Pass all optimizers of the module: "
             "spread(module, [first, second])."
         )
     if other := next((rate for rate in rates if rate != rates[0]), None):
