@@ -229,8 +229,8 @@ def fit(
         scale: Feature scaling: "none", "minmax" (to [0, 1]), "standard" (zero mean, unit variance) or "auto". For a
             module that you pass, "auto" leaves the features unchanged, except that pixel values and other large
             integers are scaled to [0, 1]. For a named model it chooses a scaling that suits the model.
-        labels: Location of the labels in a data file: a column name, "first", "last" or the name of an array. Default:
-            detected from the names in the file.
+        labels: Location of the labels in a data file: a column name, "first", "last" or the name of an array. Pass
+            "none" for a table without labels. Default: detected from the names in the file.
         target: Column to predict in a file or data frame. Unlike with `labels`, an integer column with more than 20
             distinct values is treated as a regression target.
         problem: "classification" or "regression". Default: inferred from the labels. A regression model outputs
