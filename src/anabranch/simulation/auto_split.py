@@ -1,4 +1,4 @@
-"""What `--split auto` comes to in `anabranch train` and `simulate`: decided, and said, before ranks are counted."""
+"""Resolution of `--model-parallel auto` into a concrete parallelism plan, for `anabranch train` and `simulate`."""
 
 import argparse
 import os
@@ -19,73 +19,78 @@ EXAMPLE = "laptop"
 
 
 def is_open(config: Config) -> bool:
-    """Whether `--split` is auto."""
+    """Return whether `--model-parallel` is "auto", so that a parallelism plan still has to be chosen."""
     return config.parallel.split == "auto"
 
 
 def shared_out(config: Config, cluster: str | None) -> Config:
-    """`config` for `anabranch train`: for the processes that were started, or as many as `--workers` says.
+    """Choose and log the parallelism plan for `anabranch train`, and return `config` with the plan applied.
+
+    The plan uses `--workers` processes, or all processes that a launcher started if `--workers` is 1.
 
     Args:
-        config: of the run.
-        cluster: whose prices count; None: those of an example, with this machine's cores.
+        config: Configuration of the run.
+        cluster: Name or path of the cluster whose cost model is used. None uses the built-in "laptop" with this
+            machine's number of cores.
     """
     started = torch_ranks() or started_ranks()
     processes = started if config.parallel.workers == 1 and started else config.parallel.workers
-    where = load_cluster(cluster) if cluster else this_machine(cores())
-    found = choice(config, processes, where, None, machine_memory())
-    prices = where.name if cluster else f"the example {EXAMPLE} (--cluster names another)"
-    logger.info(f"{counted(processes, 'rank')} to employ, by the prices of {prices}")
-    for line in wrapped(describe_choice(found), COLUMNS):
+    description = load_cluster(cluster) if cluster else this_machine(cores())
+    chosen = choice(config, processes, description, None, machine_memory())
+    source = description.name if cluster else f"{EXAMPLE} (change with --cluster)"
+    logger.info(f"Planning for {counted(processes, 'rank')} with the cost model of {source}")
+    for line in wrapped(describe_choice(chosen), COLUMNS):
         logger.info(line)
-    return decided(config, found)
+    return decided(config, chosen)
 
 
 def for_ranks(arguments: Sequence[str], config: Config) -> list[str]:
-    """`arguments` for the ranks of a run that was undecided: they hear what was decided, and ask no cluster."""
-    first = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
-    first.add_argument("--cluster")
-    _, rest = first.parse_known_args(list(arguments))
+    """Return the command-line arguments for launched ranks, with the chosen plan added and `--cluster` removed."""
+    parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
+    parser.add_argument("--cluster")
+    _, rest = parser.parse_known_args(list(arguments))
     return [*rest, *as_options(config)]
 
 
 def simulated(
     config: Config, counts: Sequence[int], cluster: Cluster, per_node: int | None
 ) -> tuple[Config, list[int]]:
-    """`config` for `anabranch simulate`, and the number of its workers.
+    """Choose and log the parallelism plan for `anabranch simulate`. Return the new config and its worker count.
 
     Args:
-        config: of all runs.
-        counts: of processes.
-        cluster: on which.
-        per_node: processes on each node.
+        config: Configuration of the sweep.
+        counts: Requested process counts, of which there must be exactly one.
+        cluster: The simulated cluster.
+        per_node: Number of processes on each node.
     """
     if len(counts) != 1:
         raise UsageError(
-            f"{flag('split')} auto is for one number of processes, and these are {len(counts)}: give one, as in "
-            f"{flag('workers')} 8."
+            f"{flag('split')} auto needs a single process count, but {flag('workers')} lists {len(counts)}. Pass one, "
+            f"as in {flag('workers')} 8."
         )
-    asked = config.changed(workers=counts[0])
-    found = choice(asked, counts[0], cluster, per_node, None)
-    for line in wrapped(describe_choice(found), COLUMNS):
+    requested = config.changed(workers=counts[0])
+    chosen = choice(requested, counts[0], cluster, per_node, None)
+    for line in wrapped(describe_choice(chosen), COLUMNS):
         logger.info(line)
-    done = decided(asked, found)
-    return done, [done.parallel.workers]
+    resolved = decided(requested, chosen)
+    return resolved, [resolved.parallel.workers]
 
 
-def this_machine(own: int) -> Cluster:
-    """The example cluster with so many cores."""
+def this_machine(core_count: int) -> Cluster:
+    """Return the built-in "laptop" cluster with its number of cores set to `core_count`."""
     example = load_cluster(EXAMPLE)
-    known = [each for each in zip(example.nodes.processes, example.nodes.slowdown, strict=True) if each[0] <= own]
-    processes, slower = zip(*known, strict=True)
-    return replace(example, nodes=replace(example.nodes, cores=own, processes=processes, slowdown=slower))
+    known = [
+        point for point in zip(example.nodes.processes, example.nodes.slowdown, strict=True) if point[0] <= core_count
+    ]
+    processes, slowdowns = zip(*known, strict=True)
+    return replace(example, nodes=replace(example.nodes, cores=core_count, processes=processes, slowdown=slowdowns))
 
 
 def machine_memory(groups: Path = CGROUPS) -> int:
     """Return the bytes of memory that this process may use: the machine's, or the limit of its container or job.
 
     Args:
-        groups: where control groups are mounted.
+        groups: Mount point of the cgroup file system.
     """
     physical = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
     return min(physical, read_memory_limit(groups) or physical)

@@ -1,6 +1,6 @@
 """The charts of a sweep over numbers of workers, shared by `sweep.png` and the HTML report. Imports no torch.
 
-The functions take rows as `relative` returns them, sorted by number of workers.
+The functions take rows from `add_speed_ups`, sorted by the number of workers.
 """
 
 from collections import Counter
@@ -11,66 +11,69 @@ from anabranch.simulation.sweep import Row, base_workers
 from anabranch.utils.charts import Axis, ChartSpec, Series, format_value, thin_log_ticks
 from anabranch.utils.formatting import counted
 
-LOG_RATIO = 8  # of the largest to the smallest number of workers, from which axes are logarithmic
-MAX_UNIT_BINS = 24  # a staleness histogram that would need more bars has bins that double in width
+LOG_RATIO = 8  # Axes are logarithmic if the largest worker count is at least this multiple of the smallest.
+MAX_UNIT_BINS = 24  # A staleness histogram that would need more bars uses bins that double in width.
 ACTIVITIES = ("computing", "communicating", "waiting")
 
 
 def epoch_time_chart(rows: Sequence[Row]) -> ChartSpec:
-    """Describe the virtual seconds per epoch."""
+    """Build the chart of virtual seconds per epoch against the number of workers."""
     y = Axis("virtual seconds", log=_is_wide(rows), from_zero=True, suffix=" s")
     return _column_chart("epoch-time", "time per epoch", rows, "seconds_per_epoch", y)
 
 
 def speed_up_chart(rows: Sequence[Row]) -> ChartSpec:
-    """Describe the speed-up, with the ideal one as a reference."""
+    """Build the chart of speed-up against the number of workers, with the ideal speed-up as a reference."""
     x, base = _workers_axis(rows), base_workers(rows)
     y = Axis("speed-up", log=x.log)
-    series, note = [_column_series(rows, "speed_up", "reached")], ""
+    series, note = [_column_series(rows, "speed_up", "achieved")], ""
     if base:
         workers = [row["workers"] for row in rows]
         ideal = [count / base for count in workers]
         series.insert(0, Series("ideal", workers, ideal, reference=True))
         y = replace(y, ticks=thin_log_ticks(ideal) if x.log else ())
-        note = f"Against {counted(base, 'worker')}; the dashed line is the ideal."
+        note = f"Relative to {counted(base, 'worker')}. The dashed line is the ideal speed-up."
     return ChartSpec(series, x, y, name="speed-up", title="speed-up", note=note)
 
 
 def efficiency_chart(rows: Sequence[Row]) -> ChartSpec:
-    """Describe the speed-up divided by the number of workers."""
+    """Build the chart of parallel efficiency, the speed-up divided by the number of workers."""
     y = Axis("speed-up / workers, %", from_zero=True)
     return _column_chart("efficiency", "efficiency", rows, "efficiency", y, scale=100.0)
 
 
 def traffic_chart(rows: Sequence[Row]) -> ChartSpec:
-    """Describe the megabytes that each worker sent."""
-    y = Axis("MB sent by each worker", from_zero=True)
+    """Build the chart of megabytes sent per worker against the number of workers."""
+    y = Axis("MB sent per worker", from_zero=True)
     return _column_chart("traffic", "traffic", rows, "bytes_per_worker", y, scale=1e-6)
 
 
 def error_chart(rows: Sequence[Row], split: str) -> ChartSpec:
-    """Describe the final error, which was measured on `split`: "test" or "validation"."""
+    """Build the chart of the final error against the number of workers. `split` is "test" or "validation"."""
     y = Axis(f"{split} error, %", from_zero=True)
     return _column_chart("error", f"{split} error", rows, "test_error", y, scale=100.0)
 
 
 def time_to_target_chart(rows: Sequence[Row], split: str, target: float) -> ChartSpec:
-    """Describe the virtual seconds until the error on `split` reached `target`, a fraction."""
+    """Build the chart of virtual seconds until the error on the data split `split` reached the fraction `target`."""
     y = Axis("virtual seconds", log=_is_wide(rows), from_zero=True)
-    return _column_chart("target", f"time to a {split} error of {100 * target:.2f} %", rows, "seconds_to_target", y)
+    return _column_chart("target", f"time to {100 * target:.2f}% {split} error", rows, "seconds_to_target", y)
 
 
 def time_shares_chart(rows: Sequence[Row]) -> ChartSpec:
-    """Describe the shares of time spent computing, communicating and waiting."""
+    """Build the stacked bar chart of the fractions of time spent computing, communicating and waiting."""
     workers = [str(row["workers"]) for row in rows]
     return ChartSpec(
         [Series(name, workers, [round(100 * (row[name] or 0.0), 1) for row in rows]) for name in ACTIVITIES],
         Axis("workers"),
-        Axis("share of the time, %", from_zero=True),
+        Axis("share of time, %", from_zero=True),
         kind="stacked bars",
         name="shares",
-        title="what the workers' time went to",
-        note="Of all workers together. Waiting is for others or in a queue, communicating for bytes under way.",
+        title="time breakdown",
+        note=(
+            "Summed over all workers. Waiting is time blocked on other ranks or in a queue. "
+            "Communicating is time spent transferring data."
+        ),
     )
 
 
@@ -80,7 +83,10 @@ def staleness_histograms(rows: Sequence[Row]) -> dict[str, Mapping[str, int]]:
 
 
 def staleness_chart(histograms: Mapping[str, Mapping[str, int]]) -> ChartSpec | None:
-    """Describe named histograms (number of pushes by staleness) in per cent; None if nothing was pushed."""
+    """Build a bar chart of the percentage of gradient pushes at each staleness, or return None without pushes.
+
+    `histograms` maps the name of each series to its number of pushes by staleness.
+    """
     pushes = {name: Counter({int(age): n for age, n in ages.items()}) for name, ages in histograms.items() if ages}
     if not pushes:
         return None
@@ -90,20 +96,20 @@ def staleness_chart(histograms: Mapping[str, Mapping[str, int]]) -> ChartSpec | 
     for name, counts in pushes.items():
         binned = [sum(n for age, n in counts.items() if low <= age <= high) for low, high in bins]
         series.append(Series(name, labels, [round(100 * n / counts.total(), 3) for n in binned]))
-        means.append(f"{name} {format_value(sum(age * n for age, n in counts.items()) / counts.total())}")
+        means.append(f"{format_value(sum(age * n for age, n in counts.items()) / counts.total())} ({name})")
     return ChartSpec(
         series,
-        Axis("versions late"),
+        Axis("staleness (updates)"),
         Axis("pushes, %", from_zero=True),
         kind="bars",
         name="staleness-chart",
-        title="how many versions late pushes came",
-        note=f"Mean: {'; '.join(means)}.",
+        title="staleness of pushed gradients",
+        note=f"Mean staleness: {'; '.join(means)}.",
     )
 
 
 def staleness_bins(max_staleness: int) -> list[tuple[int, int]]:
-    """Return the inclusive bounds of each bin: one value each or, for many values, 0, 1, 2, 3-4, 5-8 and so on."""
+    """Return the inclusive bounds of each histogram bin: one per staleness, or 0, 1, 2, 3-4, 5-8, ... for many."""
     if max_staleness < MAX_UNIT_BINS:
         return [(age, age) for age in range(max_staleness + 1)]
     bins, low, high = [(0, 0), (1, 1)], 2, 2

@@ -23,27 +23,27 @@ from anabranch.training.run import ResolvedRun
 from anabranch.types import Batch
 
 Seconds = Callable[[int, bool], float]
-"""Seconds of an undisturbed core for a step: of its examples, and whether the objective updates the weights itself."""
+"""A function from the batch size and whether the update is fused to the nominal seconds of a training step."""
 
-_PARTS = 8  # in which a gradient becomes final
+_GRADIENT_BUCKETS = 8  # Number of buckets in which a gradient becomes ready during the backward pass.
 
 Update = Callable[[int], float]
-"""Seconds of an undisturbed core for the update of so many weights."""
+"""A function from a number of weights to the nominal seconds that updating them takes."""
 
 
 class Charged(Wrapped):
-    """`objective`, with a price: a step's examples are read, its gradient computed and the weights updated.
+    """A wrapper that advances a worker's virtual clock by the cost of each training step of `objective`.
 
-    It is charged when it is done, so that a step ends with weights of the time at which it ends. Under `gradient` the
-    update comes later, but is charged with it: for one that is sent elsewhere, too.
+    The cost covers reading the examples, computing the gradient and updating the weights. It is charged after the
+    computation. `gradient` includes the cost of the update, even though that happens later or on another rank.
 
     Args:
-        objective: what is charged.
-        time: of its worker.
-        pace: of that worker's core.
-        seconds: of a step.
-        update: of weights that come from elsewhere.
-        back: the part of a step in which the gradient becomes final; 0: it is there at once, at the end.
+        objective: The objective to wrap.
+        time: Virtual clock of the worker.
+        pace: Speed model of the worker's core.
+        seconds: Cost function for a training step.
+        update: Cost function for applying an update that another rank sent.
+        back: Fraction of a step during which gradient buckets become ready. With 0, all are ready at the end.
     """
 
     def __init__(
@@ -56,64 +56,67 @@ class Charged(Wrapped):
         back: float = 0.0,
     ) -> None:
         super().__init__(objective)
-        self._time, self._pace, self._seconds, self._back = time, pace, seconds, back
+        self._time, self._pace, self._seconds, self._backward_fraction = time, pace, seconds, back
         self._update = update
-        self._known: dict[tuple[int, bool], float] = {}
+        self._nominal_seconds: dict[tuple[int, bool], float] = {}
 
     def gradient(self, batch: Batch) -> tuple[float, Tensor]:
-        """As the objective's."""
+        """Compute the loss and gradient, and charge one step to the virtual clock."""
         result = self._objective.gradient(batch)
-        self._time.elapse(self._price(len(batch), fused=False))
+        self._time.elapse(self._get_step_seconds(len(batch), fused=False))
         return result
 
     def gradient_and_factors(self, batch: Batch) -> tuple[float, Tensor, Sequence[SufficientFactors]]:
-        """As the objective's."""
+        """Compute the loss, gradient and sufficient factors, and charge one step to the virtual clock."""
         result = self._objective.gradient_and_factors(batch)
-        self._time.elapse(self._price(len(batch), fused=False))
+        self._time.elapse(self._get_step_seconds(len(batch), fused=False))
         return result
 
     def gradient_in_parts(self, batch: Batch, ready: Ready) -> tuple[float, Tensor]:
-        """As the objective's, charged as if its numbers became final one by one, from the last to the first.
+        """Compute the gradient, and pass it to `ready` in equal buckets, last to first, as virtual time advances.
 
-        Its own parts do not count, for an uncomputed one must take the same time.
+        The buckets of the wrapped objective are ignored, so that a timing-only run takes the same virtual time.
         """
         loss, gradient = self._objective.gradient(batch)
-        seconds, parts = self._price(len(batch), fused=False), _PARTS if self._back else 1
-        self._time.elapse(seconds * (1 - self._back))
+        seconds, parts = (
+            self._get_step_seconds(len(batch), fused=False),
+            _GRADIENT_BUCKETS if self._backward_fraction else 1,
+        )
+        self._time.elapse(seconds * (1 - self._backward_fraction))
         for part in reversed(range(parts)):
-            self._time.elapse(seconds * self._back / parts)
+            self._time.elapse(seconds * self._backward_fraction / parts)
             ready(gradient, len(gradient) * part // parts, len(gradient) * (part + 1) // parts)
         return loss, gradient
 
     def descend(self, batch: Batch, optimizer: FlatOptimizer, *, again: bool = False) -> float:
-        """As the objective's."""
+        """Take an optimizer step on `batch`, and charge it to the virtual clock."""
         loss = self._objective.descend(batch, optimizer, again=again)
-        self._time.elapse(self._price(len(batch), fused=optimizer.is_light))
+        self._time.elapse(self._get_step_seconds(len(batch), fused=optimizer.is_light))
         return loss
 
     def part(self) -> Part:
-        """As the objective's, whose every gradient is charged."""
-        return _ChargedPart(self._objective.part(), lambda n: self._time.elapse(self._price(n, fused=False)))
+        """Return this rank's pipeline stage, wrapped so that each gradient is charged to the virtual clock."""
+        return _ChargedPart(self._objective.part(), lambda n: self._time.elapse(self._get_step_seconds(n, fused=False)))
 
     def applied(self, weights: int) -> None:
-        """Charge the update of so many weights: a parameter server's work."""
+        """Charge the virtual clock for a parameter server's update of `weights` parameters."""
         self._time.elapse(self._pace.stretch(self._update(weights), self._time.clock()), "updating")
 
     def start_epoch(self, seed: int) -> None:
-        """Seed the noise of the coming epoch, and what disturbs the worker in it."""
+        """Seed the objective's noise and the worker's random slowdowns for the next epoch."""
         super().start_epoch(seed)
         self._pace.start(seed, self._time.clock())
 
-    def _price(self, examples: int, *, fused: bool) -> float:
-        """Seconds of a step that begins now."""
+    def _get_step_seconds(self, examples: int, *, fused: bool) -> float:
+        """Return the virtual seconds of a step that starts now, including this worker's slowdowns."""
         key = examples, fused
-        if key not in self._known:
-            self._known[key] = self._seconds(examples, fused)
-        return self._pace.stretch(self._known[key], self._time.clock())
+        if key not in self._nominal_seconds:
+            self._nominal_seconds[key] = self._seconds(examples, fused)
+        return self._pace.stretch(self._nominal_seconds[key], self._time.clock())
 
 
 class _ChargedPart:
-    """`part`, and what hears of the examples of each gradient."""
+    """A wrapper for a pipeline stage that calls `charge` with the batch size after each gradient computation."""
 
     def __init__(self, part: Part, charge: Callable[[int], None]) -> None:
         self.number, self.count, self.comm, self.shapes = part.number, part.count, part.comm, part.shapes
@@ -123,21 +126,21 @@ class _ChargedPart:
         return self._part.outputs(x)
 
     def gradient(self, x: Tensor, cost: Cost | None = None, y: Tensor | None = None) -> Slope:
-        found = self._part.gradient(x, cost, y)
+        result = self._part.gradient(x, cost, y)
         self._charge(len(x))
-        return found
+        return result
 
 
 class Uncomputed(Objective):
-    """An objective that takes no memory and computes nothing: for its time alone.
+    """An objective for timing-only runs, which computes nothing and keeps its tensors on the meta device.
 
     Args:
-        parameters: how many weights.
-        dtype: of them.
-        buffers: bytes of the model's buffers.
-        matrices: whose gradients can travel as vectors: see `Load`.
-        vectors: the dtype of these.
-        shapes: of the parameters, if they are known.
+        parameters: Number of weights.
+        dtype: Data type of the weights.
+        buffers: Bytes of the model's buffers.
+        matrices: Weight matrices whose gradients can be sent as sufficient factors. See `Load`.
+        vectors: Data type of the sufficient factors.
+        shapes: Shapes of the parameters, if known.
     """
 
     def __init__(
@@ -157,52 +160,50 @@ class Uncomputed(Objective):
 
     @property
     def weights(self) -> Tensor:
-        """[P], a meta tensor."""
+        """The flat weights, as a meta tensor of shape [P]."""
         return self._weights
 
     def gradient(self, batch: Batch) -> tuple[float, Tensor]:  # noqa: ARG002
-        """No loss, and a meta tensor [P]."""
+        """Return a loss of zero and a meta tensor of shape [P] in place of the gradient."""
         return 0.0, self._gradient
 
     def gradient_and_factors(self, batch: Batch) -> tuple[float, Tensor, Sequence[SufficientFactors]]:
-        """As `gradient`, with meta tensors for the vectors."""
+        """Return a loss of zero, and meta tensors in place of the gradient and the sufficient factors."""
         factors = []
-        for start, out, into, each in self._matrices:
+        for start, rows, columns, per_example in self._matrices:
             above, below = (
-                torch.empty(each * len(batch), units, dtype=self._vectors, device="meta") for units in (out, into)
+                torch.empty(per_example * len(batch), units, dtype=self._vectors, device="meta")
+                for units in (rows, columns)
             )
             factors.append(SufficientFactors(start, above, below))
         return *self.gradient(batch), factors
 
     def descend(self, batch: Batch, optimizer: FlatOptimizer, *, again: bool = False) -> float:  # noqa: ARG002
-        """No loss."""
+        """Return a loss of zero without updating any weights."""
         return 0.0
 
     def shapes(self) -> list[torch.Size] | None:
-        """As they were given."""
+        """Return the shapes of the parameters, or None if they are unknown."""
         return self._shapes or None
 
     def is_finite(self) -> bool:
-        """Nothing is there that could diverge."""
+        """Return True, because a timing-only objective has no values that could diverge."""
         return True
 
     def start_epoch(self, seed: int) -> None:
-        """No noise."""
+        """Do nothing, because a timing-only objective has no noise to seed."""
 
     def buffers(self) -> list[Tensor]:
-        """All in one meta tensor."""
+        """Return a single meta tensor with the total size of the model's buffers, or [] if it has none."""
         return self._buffers
 
 
-# A network that is cut, in virtual time: each rank is charged for its part of every stage, when it computes that.
-
-
 def worked(network: SplitNetwork, time: VirtualTime, pace: Pace, speed: Speed) -> Worked:
-    """What charges this rank for the stages of `network`."""
+    """Return a callback that charges this rank's clock for a forward or backward pass through a stage of `network`."""
     works = work(network.plan, network.comm.rank)
-    # Every microbatch reads all weights again, on the way up and on the way back, and begins all layers anew; once is
-    # in what `remaining` charges.
-    again = [
+    # Every microbatch reads all weights and pays the fixed overhead in both passes. Without microbatching, the load
+    # from `get_remaining_load` covers these costs.
+    microbatch_overhead = [
         sum(p.numel() for p in stage.parameters()) / speed.parameters_per_second
         + speed.step_seconds / (2 * len(network.stages))
         for stage in network.stages
@@ -211,38 +212,40 @@ def worked(network: SplitNetwork, time: VirtualTime, pace: Pace, speed: Speed) -
     def charge(number: int, examples: int, back: bool) -> None:
         flop = works[number].back if back else works[number].ahead
         seconds = examples * (flop / speed.flop_per_second + works[number].units / speed.activities_per_second)
-        seconds += again[number] if network.microbatches > 1 else 0.0
-        time.elapse(pace.stretch(seconds, time.clock()), "back" if back else "ahead")
+        seconds += microbatch_overhead[number] if network.microbatches > 1 else 0.0
+        time.elapse(pace.stretch(seconds, time.clock()), "backward" if back else "forward")
 
     return charge
 
 
 def remaining(load: Load, objective: Objective) -> Load:
-    """What a step still asks of a rank that has a part of what `load` is the work of.
+    """Return the load per step to charge to one model-parallel rank, given the `load` of the full model.
 
-    Of a network that is the update, and reading the weights: its stages are charged for themselves. Of a layer of a DBN
-    it is this rank's share of everything.
+    A partitioned network charges its stages separately, so only reading and updating the local weights remain. A rank
+    with a shard of a DBN layer gets a proportional share of the full load.
     """
-    own = len(objective.weights)
+    local_parameters = len(objective.weights)
     if network_of(objective) is not None:
-        return Load("autograd", own, 0, 0)
-    share = own / load.parameters
-    return replace(load, parameters=own, flop=round(load.flop * share), activities=round(load.activities * share))
+        return Load("autograd", local_parameters, 0, 0)
+    share = local_parameters / load.parameters
+    return replace(
+        load, parameters=local_parameters, flop=round(load.flop * share), activities=round(load.activities * share)
+    )
 
 
 def network_of(objective: Objective) -> SplitNetwork | None:
-    """The one that is cut, if `objective` is of one."""
+    """Return the model-parallel network that `objective` trains, or None if it does not train one."""
     while isinstance(objective, Wrapped):
         objective = objective.inner
     return objective.network if isinstance(objective, SplitBackPropagation) else None
 
 
 class UncomputedNetwork(Wrapped):
-    """`objective` of a network without memory: its messages are sent, and nothing is computed.
+    """A timing-only wrapper for a model-parallel objective, which sends the usual messages but computes nothing.
 
     Args:
-        objective: on meta tensors.
-        width: of an example.
+        objective: The objective, with its network on the meta device.
+        width: Number of input features.
     """
 
     def __init__(self, objective: Objective, width: int) -> None:
@@ -250,63 +253,63 @@ class UncomputedNetwork(Wrapped):
         self._width = width
 
     def gradient(self, batch: Batch) -> tuple[float, Tensor]:
-        """No loss, and a meta tensor [P]."""
+        """Run the forward and backward pass on meta tensors, and return a loss of zero and a meta gradient [P]."""
         x = torch.empty(len(batch), self._width, dtype=self.weights.dtype, device="meta")
         _, gradient = self._objective.gradient(Batch(x, torch.empty(len(batch), dtype=torch.int64, device="meta")))
         return 0.0, gradient
 
     def descend(self, batch: Batch, optimizer: FlatOptimizer, *, again: bool = False) -> float:  # noqa: ARG002
-        """No loss."""
+        """Simulate an optimizer step on meta tensors, and return a loss of zero."""
         loss, gradient = self.gradient(batch)
         optimizer.step(gradient)
         return loss
 
     def part(self) -> Part:
-        """As the objective's, without the mathematics."""
+        """Return a timing-only version of this rank's pipeline stage."""
         network = network_of(self)
         assert network is not None
         return UncomputedPart(self._objective.part(), network, torch.empty_like(self.weights))
 
     def is_finite(self) -> bool:
-        """Nothing is there that could diverge."""
+        """Return True, because a timing-only objective has no values that could diverge."""
         return True
 
 
 class UncomputedPart:
-    """Layers without memory: they are charged, and nothing is computed.
+    """A timing-only pipeline stage, which charges the cost of its layers without computing them.
 
     Args:
-        part: on meta tensors.
-        network: whose part it is.
-        gradient: to its weights, a meta tensor [P].
+        part: The pipeline stage, on the meta device.
+        network: The model-parallel network that contains the stage.
+        gradient: Meta tensor of shape [P] that stands in for the gradient of the stage's weights.
     """
 
     def __init__(self, part: Part, network: SplitNetwork, gradient: Tensor) -> None:
         self.number, self.count, self.comm, self.shapes = part.number, part.count, part.comm, part.shapes
         self._gradient = gradient
-        _, _, self._tell = network.own_layers()
+        _, _, self._charge_pass = network.own_layers()
 
     def outputs(self, x: Tensor) -> Tensor:
-        """A meta tensor [batch, …]."""
-        self._tell(len(x), back=False)
+        """Charge a forward pass, and return a meta tensor with the shape of the stage's outputs."""
+        self._charge_pass(len(x), back=False)
         return self._gradient.new_empty(len(x), *self.shapes[1])
 
     def gradient(self, x: Tensor, cost: Cost | None = None, y: Tensor | None = None) -> Slope:  # noqa: ARG002
-        """No cost, and meta tensors."""
-        self._tell(len(x), back=False)
-        self._tell(len(x), back=True)
+        """Charge a forward and a backward pass, and return a loss of zero and meta tensors for the gradients."""
+        self._charge_pass(len(x), back=False)
+        self._charge_pass(len(x), back=True)
         return 0.0, self._gradient, x if self.number else None
 
 
 class UncomputedLayer(Uncomputed):
-    """One rank's part of a layer of a DBN: the sums over the hidden units on all ranks are exchanged.
+    """A timing-only objective for one rank's shard of a DBN layer, which simulates the allreduces of each step.
 
     Args:
-        parameters: how many weights this rank has.
-        dtype: of them.
-        comm: of the replica's ranks.
-        visible: units.
-        sums: of a step: one for each product that leads to the visible units.
+        parameters: Number of weights on this rank.
+        dtype: Data type of the weights.
+        comm: Communicator of the replica's ranks.
+        visible: Number of visible units.
+        sums: Number of allreduces per step, one for each matmul from the hidden to the visible units.
     """
 
     def __init__(self, parameters: int, dtype: torch.dtype, comm: Communicator, visible: int, sums: int) -> None:
@@ -314,34 +317,31 @@ class UncomputedLayer(Uncomputed):
         self._comm, self._visible, self._sums = comm, visible, sums
 
     def gradient(self, batch: Batch) -> tuple[float, Tensor]:
-        """No loss, and a meta tensor [P]."""
+        """Simulate the allreduces of one step, and return a loss of zero and a meta gradient [P]."""
         for _ in range(self._sums):
             self._comm.allreduce(torch.empty(len(batch), self._visible, dtype=self.weights.dtype, device="meta"))
         return super().gradient(batch)
 
     def descend(self, batch: Batch, optimizer: FlatOptimizer, *, again: bool = False) -> float:  # noqa: ARG002
-        """No loss."""
+        """Simulate the allreduces of one step, and return a loss of zero."""
         return self.gradient(batch)[0]
 
 
 def uncomputed_part(run: ResolvedRun, task: str, comm: Communicator) -> Objective:
-    """What a rank of a replica trains in the task of this name, for its time alone.
+    """Create the timing-only objective of this rank's model shard for the training task named `task`.
 
-    Args:
-        run: whose task it is.
-        task: its name.
-        comm: of the replica's ranks.
+    `comm` is the communicator of the ranks that share one replica.
     """
     width, dtype, options = run.dataset.train.width, run.numerics.weights, run.config.parallel
-    whole = outlined(run.parts.build, run.config.model, run.dataset, run.seed, run.numerics)
-    if isinstance(whole, DBN):
-        for number, rbm in enumerate(whole.layers):
+    model = outlined(run.parts.build, run.config.model, run.dataset, run.seed, run.numerics)
+    if isinstance(model, DBN):
+        for number, rbm in enumerate(model.layers):
             if layer_name(number, rbm) == task:
                 start, stop = evenly(rbm.hidden, comm.size, WORD)[comm.rank]
                 weights = (stop - start) * (rbm.visible + 1) + rbm.visible
                 return UncomputedLayer(weights, dtype, comm, rbm.visible, run.config.training.gibbs_steps)
         with torch.device("meta"):
-            whole = run.classifier(whole)
-    cut = run.shared_out(whole, (width,), task)
-    network = SplitNetwork(cut, comm, options.microbatches, options.recompute)
+            model = run.classifier(model)
+    split_plan = run.shared_out(model, (width,), task)
+    network = SplitNetwork(split_plan, comm, options.microbatches, options.recompute)
     return UncomputedNetwork(SplitBackPropagation(network), width)

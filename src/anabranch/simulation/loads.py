@@ -1,4 +1,4 @@
-"""How much a run's training steps ask of a core: from the matrix products of its networks, or counted by torch."""
+"""Estimates of the computation in a training step, from a network's matmuls or from PyTorch's FLOP counter."""
 
 from dataclasses import replace
 
@@ -19,14 +19,14 @@ from anabranch.training.pretrain import layer_name
 from anabranch.training.roofline import Products, works
 from anabranch.training.run import ResolvedRun
 
-COUNTED = 2  # examples with which a module of the user's own is tried; batch normalisation needs two
+COUNTED = 2  # Batch size for counting the FLOPs of a custom module. Batch normalization needs two examples.
 
 
 def load_of(products: Products, kind: LoadKind) -> Load:
-    """The load of a step that computes `products`.
+    """Return the computational load of a training step that consists of the given matmuls.
 
-    Its activities are those of the units that a product leads to: upwards the outputs, downwards the inputs. Those of
-    filters are what the layer below has computed, and not each window of it.
+    Each matmul contributes the activations that it produces: the layer's outputs in the forward pass, and its inputs
+    in the backward pass. The inputs of a convolution count once, not once for each window that contains them.
     """
     units = 0
     for number, call in products.calls:
@@ -41,33 +41,35 @@ def load_of(products: Products, kind: LoadKind) -> Load:
 
 
 def loads(run: ResolvedRun, model: nn.Module, network: nn.Module | None) -> dict[str, Load]:
-    """The load of each task of a run, by its name.
+    """Return the computational load of one step of each training task of `run`, keyed by task name.
 
     Args:
-        run: whose tasks they are.
-        model: what is trained: a DBN, or another network.
-        network: what a DBN is fine-tuned as, if it is.
+        run: The resolved run.
+        model: The model to train, a DBN or another network.
+        network: The classifier that a DBN is fine-tuned as, or None without fine-tuning.
     """
-    known = works(run, model, network)
+    task_work = works(run, model, network)
     if isinstance(model, DBN):
         names = [layer_name(number, rbm) for number, rbm in enumerate(model.layers)]
-        found = {name: load_of(known[name].products, "contrastive") for name in names}
+        task_loads = {name: load_of(task_work[name].products, "contrastive") for name in names}
         for name, rbm in zip(names, model.layers, strict=True):
             both_phases = (0, *rbm.weight.shape, 2)
             shapes = tuple(rbm.weight.shape), (rbm.visible,), (rbm.hidden,)
-            found[name] = replace(found[name], matrices=(both_phases,), shapes=shapes)
+            task_loads[name] = replace(task_loads[name], matrices=(both_phases,), shapes=shapes)
         if network is not None:
-            found[FINE_TUNING] = _with_layers(load_of(known[FINE_TUNING].products, _kind(network)), network)
-        return found
-    if TRAINING in known:
-        load = load_of(known[TRAINING].products, _kind(model))
+            task_loads[FINE_TUNING] = _add_layer_shapes(
+                load_of(task_work[FINE_TUNING].products, _get_load_kind(network)), network
+            )
+        return task_loads
+    if TRAINING in task_work:
+        load = load_of(task_work[TRAINING].products, _get_load_kind(model))
         parameters, buffers = sum(p.numel() for p in model.parameters()), sum(b.nbytes for b in model.buffers())
-        return {TRAINING: _with_layers(replace(load, parameters=parameters, buffers=buffers), model)}
+        return {TRAINING: _add_layer_shapes(replace(load, parameters=parameters, buffers=buffers), model)}
     return {TRAINING: counted(model, run.dataset, run.parts.loss)}
 
 
 def counted(module: nn.Module, dataset: Dataset, loss: Loss | None = None) -> Load:
-    """The load of a gradient of `module`, whatever it computes: the FLOP that torch counts, and its parts' outputs."""
+    """Measure the FLOPs and activations per example of an arbitrary module by running a forward and backward pass."""
     batch = dataset.train.take(torch.arange(min(COUNTED, len(dataset.train))), next(module.parameters()).dtype)
     units = 0
 
@@ -75,7 +77,7 @@ def counted(module: nn.Module, dataset: Dataset, loss: Loss | None = None) -> Lo
         nonlocal units
         units += output.numel() if isinstance(output, Tensor) else 0
 
-    hooks = [part.register_forward_hook(count) for part in module.modules() if not list(part.children())]
+    hooks = [leaf.register_forward_hook(count) for leaf in module.modules() if not list(leaf.children())]
     objective = back_propagation(module, loss=loss)
     with untouched(module), FlopCounterMode(display=False) as counter:
         objective.gradient(batch)
@@ -83,18 +85,18 @@ def counted(module: nn.Module, dataset: Dataset, loss: Loss | None = None) -> Lo
         hook.remove()
     with untouched(module):
         _, _, factors = objective.gradient_and_factors(batch)
-    flop, activities = counter.get_total_flops() // len(batch), 2 * units // len(batch)  # forward and back
+    flop, activations = counter.get_total_flops() // len(batch), 2 * units // len(batch)  # forward and backward
     buffers = sum(buffer.nbytes for buffer in module.buffers())
-    matrices = tuple((one.start, *one.shape, len(one.below) // len(batch)) for one in factors)
+    matrices = tuple((factor.start, *factor.shape, len(factor.below) // len(batch)) for factor in factors)
     return Load(
-        "autograd", len(objective.weights), flop, activities, buffers, matrices, tuple(objective.shapes() or ())
+        "autograd", len(objective.weights), flop, activations, buffers, matrices, tuple(objective.shapes() or ())
     )
 
 
-def _with_layers(load: Load, network: nn.Module) -> Load:
+def _add_layer_shapes(load: Load, network: nn.Module) -> Load:
     layers, load = linear_layers(network).items(), replace(load, shapes=tuple(p.shape for p in network.parameters()))
-    return replace(load, matrices=tuple((start, one.out_features, one.in_features, 1) for one, start in layers))
+    return replace(load, matrices=tuple((start, layer.out_features, layer.in_features, 1) for layer, start in layers))
 
 
-def _kind(network: nn.Module) -> LoadKind:
+def _get_load_kind(network: nn.Module) -> LoadKind:
     return "backprop" if fits(network) else "autograd"

@@ -1,7 +1,7 @@
-"""The figures of a simulation: a sweep's charts, a timeline of the ranks, and the partition of a network.
+"""Plots of a simulation: the charts of a sweep, a timeline of the ranks, and the partition of a network.
 
-Each `draw_*` function takes a path without a suffix, writes a PNG and an SVG file, and returns both paths. Equal input
-gives equal bytes. Importing this module does not import matplotlib.
+Each `draw_*` function takes a path without a suffix, writes a PNG and an SVG file, and returns both paths. The output
+is bitwise reproducible. Importing this module does not import matplotlib.
 """
 
 from __future__ import annotations
@@ -26,18 +26,21 @@ from anabranch.utils.plotting import BLUE, VERMILLION, YELLOW, draw_chart, save_
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
 
-ACTIVITY_COLOURS = {"computing": BLUE, "waiting": YELLOW, "communicating": VERMILLION}  # they differ in lightness too
+ACTIVITY_COLOURS = {"computing": BLUE, "waiting": YELLOW, "communicating": VERMILLION}  # distinct in grayscale too
 MAX_NOTES = 5
 MAX_HISTOGRAMS = 6
 MAX_TIMELINE_RANKS = 32
 MAX_TIMELINE_BARS = 3000
-MAX_LABELLED_RANKS = 16  # with more, a rank's part of a layer has no room for its number
+MAX_LABELLED_RANKS = 16  # With more ranks, a shard is too narrow for its label.
 PARTITION_TITLE_WIDTH = 90  # characters
-DARK_FRACTION = 0.55  # of the ranks' colour scale: labels are white up to here
+DARK_FRACTION = 0.55  # Labels are white on this dark fraction of the color scale.
 
 
 def draw_sweep(rows: Sequence[Row], title: str, path: Path) -> list[Path]:
-    """Draw time, speed-up, efficiency, time shares, error and staleness of one or more rows from `relative`."""
+    """Plot a sweep's time per epoch, speed-up, efficiency, time breakdown, error and staleness in one figure.
+
+    `rows` must come from `add_speed_ups` and must not be empty.
+    """
     rows = sorted(rows, key=lambda row: int(row["workers"]))
     top = [charts.epoch_time_chart(rows), charts.speed_up_chart(rows), charts.efficiency_chart(rows)]
     shares, error = charts.time_shares_chart(rows), charts.error_chart(rows, held_out(rows))
@@ -56,13 +59,13 @@ def draw_sweep(rows: Sequence[Row], title: str, path: Path) -> list[Path]:
 
 
 def _sweep_notes(rows: Sequence[Row]) -> list[str]:
-    notes = [line.replace("*", "hollow:", 1) if line == OVERSUBSCRIBED else line for line in captions(rows)]
+    notes = [line.replace("*", "hollow markers:", 1) if line == OVERSUBSCRIBED else line for line in captions(rows)]
     omitted = len(notes) - MAX_NOTES
     return notes if omitted <= 0 else [*notes[:MAX_NOTES], f"and {omitted} more that did not finish"]
 
 
 def draw_timeline(spans: Sequence[Span], size: int, title: str, path: Path, cut: float = math.inf) -> list[Path]:
-    """Draw a Gantt chart of `size` ranks. Of a large run it shows the first ranks and the beginning, and says so.
+    """Draw a Gantt chart of `size` ranks. A large run is truncated to its first ranks and spans, as the title notes.
 
     `cut` is the time in seconds after which spans were not recorded, as in `Ledger.cut`.
     """
@@ -76,12 +79,12 @@ def draw_timeline(spans: Sequence[Span], size: int, title: str, path: Path, cut:
         axes = figure.add_subplot()
         for kind in KINDS:
             for rank in range(ranks):
-                own = [bar for bar in bars if (bar.rank, bar.kind) == (rank, kind)]
-                ranges = [(scale * bar.begin, scale * (bar.end - bar.begin)) for bar in own]
+                rank_bars = [bar for bar in bars if (bar.rank, bar.kind) == (rank, kind)]
+                ranges = [(scale * bar.begin, scale * (bar.end - bar.begin)) for bar in rank_bars]
                 axes.broken_barh(ranges, (rank - 0.4, 0.8), color=ACTIVITY_COLOURS[kind], linewidth=0)
         axes.set_title("\n".join([wrap_text(title), *describe_truncation(spans, size, until, cut)]))
         axes.set_xlim(0.0, scale * until or 1.0)
-        axes.set_xlabel(f"virtual time in {unit}")
+        axes.set_xlabel(f"virtual time ({unit})")
         axes.set_ylim(ranks - 0.4, -0.6)
         axes.set_yticks(range(ranks))
         axes.set_ylabel("rank")
@@ -92,7 +95,7 @@ def draw_timeline(spans: Sequence[Span], size: int, title: str, path: Path, cut:
 
 
 def merge_spans(spans: Sequence[Span]) -> list[Span]:
-    """Sort spans by their start, and join the adjacent spans of a rank that are of the same kind."""
+    """Sort timeline spans by start time, and merge adjacent spans of the same rank and kind."""
     last_index: dict[int, int] = {}  # by rank
     merged: list[Span] = []
     for span in sorted(spans, key=attrgetter("begin", "rank")):
@@ -106,14 +109,14 @@ def merge_spans(spans: Sequence[Span]) -> list[Span]:
 
 
 def truncate_spans(spans: Sequence[Span], limit: int, cut: float = math.inf) -> tuple[list[Span], float]:
-    """Keep at most `limit` of the sorted spans. Return them, clipped to the time up to which they are complete."""
+    """Truncate sorted timeline spans to at most `limit`. Return the remaining spans and the time at which they end."""
     until = spans[limit].begin if len(spans) > limit else max((span.end for span in spans), default=0.0)
     until = min(until, cut)
     return [span._replace(end=min(span.end, until)) for span in spans if span.begin < until], until
 
 
 def describe_truncation(spans: Sequence[Span], size: int, until: float, cut: float = math.inf) -> list[str]:
-    """Return a title line that says which part of a run a timeline up to `until` seconds shows; none if it is whole."""
+    """Return a title line that names the ranks and time range of a truncated timeline, or [] if it is complete."""
     ranks = [f"ranks 0 to {MAX_TIMELINE_RANKS - 1} of {size}"] if size > MAX_TIMELINE_RANKS else []
     end = min(cut, max((span.end for span in spans), default=0.0))
     total = f"more than {seconds_text(end)}" if cut < math.inf else seconds_text(end)
@@ -122,9 +125,10 @@ def describe_truncation(spans: Sequence[Span], size: int, until: float, cut: flo
 
 
 def draw_parts(plan: SplitPlan, title: str, path: Path) -> list[Path]:
-    """Draw each rank's part of every layer that has weights or is partitioned, the first layer at the bottom.
+    """Draw which rank holds which shard of each layer of a model-parallel network, with the first layer at the bottom.
 
-    A dotted line between two stages marks where the ranks exchange their outputs.
+    Layers without weights are shown only if they are partitioned. A dotted line between two stages marks where the
+    ranks exchange their outputs.
     """
     from matplotlib.patches import Patch
 
@@ -143,9 +147,9 @@ def draw_parts(plan: SplitPlan, title: str, path: Path) -> list[Path]:
         axes.tick_params(length=0)
         axes.spines[:].set_visible(False)
         axes.set_ylabel("layer")
-        axes.set_xlabel("each rank's part of a layer's outputs; at dotted lines they are exchanged")
+        axes.set_xlabel("shard of the layer's outputs on each rank (dotted lines: ranks exchange outputs)")
         if plan.ranks > MAX_LABELLED_RANKS:
-            ends = [Patch(color=_rank_colour(rank, plan.ranks), label=f"rank {rank}") for rank in (0, plan.ranks - 1)]
+            ends = [Patch(color=_rank_color(rank, plan.ranks), label=f"rank {rank}") for rank in (0, plan.ranks - 1)]
             figure.legend(handles=ends, loc="outside lower center", ncols=2)
         return save_figure(figure, path)
 
@@ -160,13 +164,13 @@ def _draw_layer(axes: Axes, row: int, cell: Cell, ranks: int) -> None:
         if start == stop:
             continue
         left, width = start / total, (stop - start) / total
-        axes.barh(row, width, 0.72, left, color=_rank_colour(rank, ranks), edgecolor="white", linewidth=1.0)
+        axes.barh(row, width, 0.72, left, color=_rank_color(rank, ranks), edgecolor="white", linewidth=1.0)
         if ranks <= MAX_LABELLED_RANKS:
-            text_colour = "white" if rank / ranks < DARK_FRACTION else "black"
-            axes.text(left + width / 2, row, str(rank), color=text_colour, ha="center", va="center")
+            text_color = "white" if rank / ranks < DARK_FRACTION else "black"
+            axes.text(left + width / 2, row, str(rank), color=text_color, ha="center", va="center")
 
 
-def _rank_colour(rank: int, ranks: int) -> tuple[float, float, float, float]:
+def _rank_color(rank: int, ranks: int) -> tuple[float, float, float, float]:
     from matplotlib import colormaps
 
     return colormaps["viridis"](0.1 + 0.85 * rank / ranks)
@@ -175,7 +179,7 @@ def _rank_colour(rank: int, ranks: int) -> tuple[float, float, float, float]:
 def _layer_label(cell: Cell) -> str:
     kind = "fully connected" if isinstance(cell.module, nn.Linear) else type(cell.module).__name__
     if cell.way is None:
-        partition = "by examples" if cell.shared else "whole"
+        partition = "split by examples" if cell.shared else "not split"
     else:
-        partition = "by rows" if is_picture(cell.above) and cell.way.cut_axis == ROWS else "by units"
+        partition = "split by rows" if is_picture(cell.above) and cell.way.cut_axis == ROWS else "split by units"
     return f"{kind} {' x '.join(map(str, cell.above))}, {partition}"

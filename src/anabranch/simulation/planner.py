@@ -1,11 +1,11 @@
-"""The cheapest way to share work out: how many replicas of a network, of how many ranks each, cut by what.
+"""The planner that finds the fastest combination of data and model parallelism for a network on a cluster.
 
-The processes and the examples of an update are given; the gradients of the replicas are averaged at every step
-(`allreduce`). A way costs a step of one replica in virtual time, and the average of the largest part over the replicas.
-What comes before any simulation, arithmetic and that average, is a lower bound: no way is simulated that is beyond the
-best so far by that alone.
+The number of processes and the global batch size are fixed, and the replicas average their gradients in every step
+(the `allreduce` strategy). The cost of a plan is the simulated step of one replica plus the slowest allreduce of a
+shard. Computation and allreduce alone give a closed-form lower bound, and plans whose bound exceeds the best cost so
+far are not simulated.
 
-Chance and failures are left out.
+Random slowdowns and failures are ignored.
 """
 
 import json
@@ -33,44 +33,48 @@ from anabranch.training.config.checks import check_minimums
 from anabranch.training.config.schema import Config, ParallelOptions
 from anabranch.training.roofline import of_layers
 from anabranch.utils.formatting import counted, memory_text, seconds_text
+from anabranch.utils.option_names import to_standard_value
 
 MICROBATCHES = (1, 2, 4, 8, 16)
-"""That a pipeline is tried with."""
+"""The numbers of microbatches to try for pipeline parallelism."""
 MARGIN = 0.05
-"""By what part a way must be cheaper than one with fewer ranks a replica, for prices are not so exact."""
+"""The relative gain that a plan needs over one with fewer ranks per replica, because the cost model is approximate."""
 
 
 @dataclass(frozen=True)
 class Way:
-    """How processes share work.
+    """A combination of data and model parallelism: a number of replicas, and the partitioning of each.
 
     Attributes:
-        replicas: of the network; each trains on its part of an update's examples.
-        sharing: of each replica.
+        replicas: Number of data-parallel replicas. Each trains on its share of the global batch.
+        layout: Model parallelism settings of each replica.
     """
 
     replicas: int
     sharing: Sharing
 
     def __str__(self) -> str:
-        """For example "4 replicas of 2 ranks by units"."""
+        """Describe the plan, as in "4 replicas of 2 ranks with tensor parallelism"."""
         ranks, cut, microbatches = self.sharing.ranks, self.sharing.cut, self.sharing.microbatches
         if ranks == 1:
             return f"{counted(self.replicas, 'replica')} of 1 rank"
-        parts = f" in {microbatches} microbatches" if microbatches > 1 else ""
-        again = ", computed again on the way back" if self.sharing.recompute else ""
-        return f"{counted(self.replicas, 'replica')} of {ranks} ranks by {cut}{parts}{again}"
+        features = [f"{to_standard_value('cut', cut)} parallelism"]
+        if microbatches > 1:
+            features.append(f"{microbatches} microbatches")
+        if self.sharing.recompute:
+            features.append("recomputation")
+        return f"{counted(self.replicas, 'replica')} of {ranks} ranks with {' and '.join(features)}"
 
 
 @dataclass(frozen=True)
 class Cost:
-    """What a way takes.
+    """The predicted time per update of a parallelism plan.
 
     Attributes:
-        way: which.
-        step: seconds of a step of one replica.
-        exchange: seconds in which the replicas average their gradients.
-        parameters: of the rank that has the most.
+        plan: The parallelism plan.
+        step: Seconds of one replica's training step.
+        exchange: Seconds of the allreduce that averages the replicas' gradients.
+        parameters: Largest number of parameters on one rank.
     """
 
     way: Way
@@ -80,24 +84,24 @@ class Cost:
 
     @property
     def seconds(self) -> float:
-        """Of an update."""
+        """The total seconds per update: the training step plus the gradient allreduce."""
         return self.step + self.exchange
 
 
 @dataclass(frozen=True, eq=False)
 class Job:
-    """What is to be shared out, and where.
+    """The input of the parallelism planner: a network, a global batch size and the available hardware.
 
     Attributes:
-        network: an outline, without values.
-        width: of an example.
-        batch: examples of an update, over all replicas.
-        processes: how many there are, all of which take part.
-        cluster: on which.
-        per_node: processes on each node; None: as many as it has cores.
-        precision: of the arithmetic.
-        memory: bytes that a process has.
-        copies: numbers that training keeps for each weight, as `anabranch.simulation.replica` counts them.
+        network: The network, on the meta device.
+        width: Number of input features.
+        batch: Global batch size, summed over all replicas.
+        processes: Number of processes. Every plan uses all of them.
+        cluster: The cluster whose cost model is used.
+        per_node: Number of processes on each node. None places one per core.
+        precision: Precision of the computation.
+        memory: Bytes available to each process.
+        copies: Number of values that training stores per weight. See `count_values_per_weight`.
     """
 
     network: nn.Module
@@ -115,16 +119,16 @@ class Job:
 
     @cached_property
     def placement(self) -> Placement:
-        """Who sits where."""
+        """The assignment of processes to nodes."""
         return Placement(self.cluster.nodes, self.processes, self.per_node)
 
     def costs(self, ranks: int = 1) -> NetworkCosts:
-        """The price list, without losses, for replicas of so many ranks."""
+        """Return the communication cost model, without message losses, for replicas of `ranks` ranks each."""
         return NetworkCosts(self.cluster, self.placement, span=ranks)
 
     @cached_property
     def slow(self) -> float:
-        """By which factor the slowest process computes more slowly than alone, without chance."""
+        """The slowdown factor of the slowest process, from contention on its node and from constant stragglers."""
         laws = self.cluster.stragglers
         return slowdown(self.cluster.nodes, self.placement.most) * max(
             math.prod(law.factor for law in laws if law.concerns(rank, self.placement.node(rank)))
@@ -133,51 +137,51 @@ class Job:
 
     @cached_property
     def evenly_slow(self) -> Cluster:
-        """The cluster as one replica sees it, whose neighbours are at work: every process is as slow as the slowest."""
-        cores = max(self.cluster.nodes.cores, self.placement.full)
+        """A copy of the cluster in which every process is as slow as the slowest one when all replicas are busy."""
+        cores = max(self.cluster.nodes.cores, self.placement.node_capacity)
         nodes = replace(self.cluster.nodes, cores=cores, processes=(1,), slowdown=(self.slow,))
         return replace(self.cluster, nodes=nodes, stragglers=(), failures=())
 
     @cached_property
     def weight(self) -> int:
-        """Bytes of a weight."""
+        """The size of one weight in bytes."""
         return next(self.network.parameters()).element_size()
 
     @cached_property
     def weights(self) -> int:
-        """Of the whole network."""
+        """The number of parameters of the full network."""
         return sum(p.numel() for p in self.network.parameters())
 
     def around(self, ranks: int) -> tuple[Cluster, int]:
-        """The cluster as a replica of so many ranks sees it, and how many of them are on a node.
+        """Return the cluster and the ranks per node with which to simulate a single replica of `ranks` ranks.
 
-        Where replicas do not fill nodes evenly, two of them meet on some. All then count as such a one, which lies on
-        two nodes or more, and shares their cards.
+        If replicas do not fill nodes evenly, some nodes hold parts of two replicas. That worst case is then assumed
+        for all replicas: each spans at least two nodes and shares their NICs.
         """
-        full = self.placement.full
-        if self.placement.nodes_used == 1 or full % ranks == 0 or ranks % full == 0:
-            return self.evenly_slow, full
-        return sharing_cards(self.evenly_slow, 2), min(full, -(-ranks // 2))
+        capacity = self.placement.node_capacity
+        if self.placement.nodes_used == 1 or capacity % ranks == 0 or ranks % capacity == 0:
+            return self.evenly_slow, capacity
+        return sharing_cards(self.evenly_slow, 2), min(capacity, -(-ranks // 2))
 
     def examples(self, replicas: int) -> int:
-        """Of a step of the replica that has the most."""
+        """Return the largest per-replica batch size when the global batch is divided among `replicas` replicas."""
         return -(-self.batch // replicas)
 
     def needed(self, candidate: "Candidate") -> float:
-        """Bytes in the process that has the most, without the activities of a minibatch."""
+        """Return the bytes that the most loaded process needs under `candidate`, excluding activations."""
         return self.weight * self.copies * candidate.parameters
 
 
 @dataclass(frozen=True, eq=False)
 class Candidate:
-    """A way that there is, not yet simulated.
+    """A feasible parallelism plan with a lower bound on its cost, before it is simulated.
 
     Attributes:
-        way: which.
-        cut: of the network; None: it is whole.
-        step: seconds that a step of a replica takes at least; exactly where the network is whole.
-        exchange: as of `Cost`.
-        parameters: likewise.
+        plan: The parallelism plan.
+        cut: Partition of the network, or None without model parallelism.
+        step: Lower bound on the seconds of one replica's step. It is exact without model parallelism.
+        exchange: Seconds of the allreduce that averages the replicas' gradients.
+        parameters: Largest number of parameters on one rank.
     """
 
     way: Way
@@ -188,19 +192,19 @@ class Candidate:
 
     @property
     def least(self) -> float:
-        """Seconds that an update takes at least."""
+        """A lower bound on the seconds per update."""
         return self.step + self.exchange
 
 
 @dataclass(frozen=True)
 class Choice:
-    """What came out.
+    """The result of the parallelism planner: the chosen plan and the alternatives that it evaluated.
 
     Attributes:
-        best: the cheapest way, or a simpler one that takes hardly longer.
-        costs: of all ways that were simulated, the cheapest first.
-        too_large: bytes that a process would need with all of the network, where it has not got them.
-        uncut: why the network cannot be cut at all, a sentence; nothing where it can.
+        best: The fastest plan, or a simpler one that is at most `MARGIN` slower.
+        costs: All evaluated plans, fastest first.
+        too_large: Bytes per process that the full network would need, if that exceeds the available memory.
+        uncut: The reason why the network cannot be partitioned, or an empty string if it can.
     """
 
     best: Cost
@@ -210,204 +214,233 @@ class Choice:
 
 
 def choose(job: Job) -> Choice:
-    """The cheapest way, but for one with fewer ranks a replica that takes hardly longer."""
+    """Choose the fastest parallelism plan for `job`, preferring fewer ranks per replica if that is nearly as fast."""
     reasons = list[str]()
-    found = list(candidates(job, reasons))
-    if not found:
-        why = f", and the network cannot be cut: {reasons[0]}" if reasons else ": take fewer processes."
-        raise UsageError(f"{job.processes} processes are too many for {job.batch} examples an update{why}")
-    room = [each for each in found if job.needed(each) <= job.memory]
-    if not room:
-        least = min(found, key=job.needed)
+    feasible = list(candidates(job, reasons))
+    if not feasible:
+        advice = f"The network cannot be partitioned either: {reasons[0]}" if reasons else "Use fewer processes."
+        raise UsageError(f"{job.processes} processes are too many for a global batch size of {job.batch}. {advice}")
+    within_memory = [candidate for candidate in feasible if job.needed(candidate) <= job.memory]
+    if not within_memory:
+        smallest = min(feasible, key=job.needed)
         raise UsageError(
-            f"no way fits into {memory_text(job.memory)} a process: {least.way} would take the least, "
-            f"{memory_text(job.needed(least))} for weights, gradient and the optimizer's state: give each process more "
-            "memory, or take a smaller network."
+            f"No parallelism plan fits into {memory_text(job.memory)} per process. The smallest, {smallest.way}, needs "
+            f"{memory_text(job.needed(smallest))} for weights, gradients and optimizer state. Give each process more "
+            "memory, or use a smaller network."
         )
-    costs = [priced(job, each) for each in room if each.cut is None]  # a formula
-    for each in sorted((each for each in room if each.cut is not None), key=lambda each: each.least):
-        if costs and costs[-1].way.sharing.ranks > 1 and each.least >= _enough(costs):
+    costs = [
+        priced(job, candidate) for candidate in within_memory if candidate.cut is None
+    ]  # closed form, without a simulation
+    for candidate in sorted(
+        (candidate for candidate in within_memory if candidate.cut is not None), key=lambda candidate: candidate.least
+    ):
+        if costs and costs[-1].way.sharing.ranks > 1 and candidate.least >= _get_tie_threshold(costs):
             break
-        costs.append(priced(job, each))
+        costs.append(priced(job, candidate))
     costs.sort(key=lambda cost: cost.seconds)
-    too_large = next((job.needed(each) for each in found if each.cut is None and each not in room), None)
-    is_cut = any(each.cut is not None for each in found)
-    best = min((cost for cost in costs if cost.seconds <= _enough(costs)), key=_complexity)
-    return Choice(best, tuple(costs), too_large, "" if is_cut or not reasons else reasons[0])
+    too_large = next(
+        (job.needed(candidate) for candidate in feasible if candidate.cut is None and candidate not in within_memory),
+        None,
+    )
+    can_partition = any(candidate.cut is not None for candidate in feasible)
+    best = min((cost for cost in costs if cost.seconds <= _get_tie_threshold(costs)), key=_complexity)
+    return Choice(best, tuple(costs), too_large, "" if can_partition or not reasons else reasons[0])
 
 
-def _enough(costs: Sequence[Cost]) -> float:
-    """Seconds of ways that are as good as the cheapest of these."""
+def _get_tie_threshold(costs: Sequence[Cost]) -> float:
+    """Return the time per update up to which a plan counts as tied with the fastest of `costs`."""
     return (1 + MARGIN) * min(cost.seconds for cost in costs)
 
 
 def _complexity(cost: Cost) -> tuple[int, int, float]:
-    sharing = cost.way.sharing
-    return sharing.ranks, sharing.microbatches, cost.seconds
+    layout = cost.way.sharing
+    return layout.ranks, layout.microbatches, cost.seconds
 
 
 def candidates(job: Job, reasons: list[str] | None = None) -> Iterator[Candidate]:
-    """Every way to employ all processes; `reasons` hears why there is not one more."""
+    """Yield every parallelism plan that uses all processes. Errors of rejected partitions are appended to `reasons`."""
     if job.processes <= job.batch:
-        yield _whole(job)
+        yield _make_data_parallel_candidate(job)
     for ranks in range(2, job.processes + 1):
         replicas = job.processes // ranks
         if job.processes % ranks or replicas > job.batch:
             continue
         for cut in CUTS:
             try:
-                found = plan(job.network, (job.width,), ranks, cut)
+                split_plan = plan(job.network, (job.width,), ranks, cut)
             except UsageError as error:
                 if reasons is not None:
                     reasons.append(error.marked)
                 continue
-            if cut == "examples" and not any(cell.shared for stage in found.stages for cell in stage.cells):
-                continue  # nothing but fully connected layers: the same as by units
+            if cut == "examples" and not any(cell.shared for stage in split_plan.stages for cell in stage.cells):
+                continue  # With only fully connected layers, hybrid parallelism equals tensor parallelism.
             for microbatches in MICROBATCHES if cut == "layers" else (1,):
                 if microbatches <= job.examples(replicas):
-                    yield _split(job, Way(replicas, Sharing(ranks, cut, microbatches)), found)
+                    yield _make_model_parallel_candidate(
+                        job, Way(replicas, Sharing(ranks, cut, microbatches)), split_plan
+                    )
 
 
 def priced(job: Job, candidate: Candidate) -> Cost:
-    """What a way takes: a step of one replica is simulated."""
-    way, step = candidate.way, candidate.step
+    """Return the predicted cost of a candidate plan, simulating one replica's step if it is model parallel."""
+    parallel_plan, step = candidate.way, candidate.step
     if candidate.cut is not None:
-        examples, (cluster, per_node) = job.examples(way.replicas), job.around(way.sharing.ranks)
-        step = step_time(job.network, job.width, examples, way.sharing, cluster, per_node, job.precision).seconds
-    return Cost(way, step, candidate.exchange, candidate.parameters)
+        examples, (cluster, per_node) = job.examples(parallel_plan.replicas), job.around(parallel_plan.sharing.ranks)
+        step = step_time(
+            job.network, job.width, examples, parallel_plan.sharing, cluster, per_node, job.precision
+        ).seconds
+    return Cost(parallel_plan, step, candidate.exchange, candidate.parameters)
 
 
-def _whole(job: Job) -> Candidate:
-    """Every process has all of the network, and a step is a formula."""
+def _make_data_parallel_candidate(job: Job) -> Candidate:
+    """Return the purely data-parallel candidate, whose step time has a closed form."""
     load = load_of(of_layers(job.network, job.width), "backprop" if fits(job.network) else "autograd")
     load = replace(load, parameters=job.weights)
     seconds = step_seconds(job.cluster.compute, load, job.examples(job.processes), job.precision, fused=False)
-    way = Way(job.processes, Sharing(1))
-    return Candidate(way, None, job.slow * seconds, exchange(job, 1, [load.parameters]), load.parameters)
+    parallel_plan = Way(job.processes, Sharing(1))
+    return Candidate(parallel_plan, None, job.slow * seconds, exchange(job, 1, [load.parameters]), load.parameters)
 
 
-def _split(job: Job, way: Way, cut: SplitPlan) -> Candidate:
-    own = [parameters(cut, rank) for rank in range(cut.ranks)]
+def _make_model_parallel_candidate(job: Job, parallel_plan: Way, split_plan: SplitPlan) -> Candidate:
+    shard_sizes = [parameters(split_plan, rank) for rank in range(split_plan.ranks)]
     speed = fitting(job.cluster.compute, "autograd", job.precision)
-    examples, computing = job.examples(way.replicas), 0.0
-    for rank, weights in enumerate(own):
-        works = work(cut, rank)
+    examples, computing = job.examples(parallel_plan.replicas), 0.0
+    for rank, weights in enumerate(shard_sizes):
+        works = work(split_plan, rank)
         flop, units = sum(each.ahead + each.back for each in works), 2 * sum(each.units for each in works)
-        once = step_seconds(job.cluster.compute, Load("autograd", weights, 0, 0), 0, job.precision, fused=False)
+        fixed = step_seconds(job.cluster.compute, Load("autograd", weights, 0, 0), 0, job.precision, fused=False)
         each = flop / speed.flop_per_second + units / speed.activities_per_second
-        computing = max(computing, once + examples * each)
-    return Candidate(way, cut, job.slow * computing, exchange(job, cut.ranks, own), max(own))
+        computing = max(computing, fixed + examples * each)
+    return Candidate(
+        parallel_plan, split_plan, job.slow * computing, exchange(job, split_plan.ranks, shard_sizes), max(shard_sizes)
+    )
 
 
-def exchange(job: Job, ranks: int, own: list[int]) -> float:
-    """Seconds until all replicas of so many ranks have averaged their gradients, of which each rank has its `own`."""
+def exchange(job: Job, ranks: int, shard_sizes: list[int]) -> float:
+    """Return the seconds of the gradient allreduce between replicas of `ranks` ranks each.
+
+    `shard_sizes` has the number of parameters on each rank of a replica. The slowest shard determines the time.
+    """
     costs = job.costs(ranks)
-    teams = (tuple(range(first, job.processes, ranks)) for first in range(ranks))
+    groups = (tuple(range(first, job.processes, ranks)) for first in range(ranks))
     return max(
-        costs.price("allreduce", job.weight * weights, shape_of(team, job.placement.node), parts=ranks > 1).seconds
-        for weights, team in zip(own, teams, strict=True)
+        costs.price("allreduce", job.weight * weights, shape_of(group, job.placement.node), parts=ranks > 1).seconds
+        for weights, group in zip(shard_sizes, groups, strict=True)
     )
 
 
 def describe_choice(choice: Choice) -> str:
-    """The choice and its reason, in one sentence.
+    """Describe the chosen parallelism plan and its predicted time in one sentence.
 
-    It stands beside one process a replica, which is what most would do; and that beside the next best.
+    A model-parallel plan is compared with pure data parallelism, the usual default. Pure data parallelism is compared
+    with the second-best plan.
     """
     best = choice.best
-    whole = best.way.sharing.ranks == 1
-    other = next((cost for cost in choice.costs if cost is not best and (whole or cost.way.sharing.ranks == 1)), None)
-    sentence = f"{best.way}: {_explained(best)}"
+    is_data_parallel = best.way.sharing.ranks == 1
+    other = next(
+        (cost for cost in choice.costs if cost is not best and (is_data_parallel or cost.way.sharing.ranks == 1)), None
+    )
+    sentence = f"{best.way}: {_describe_cost(best)}"
     if other:
-        return f"{sentence}; {other.way}: {_explained(other)}"
+        return f"{sentence}; {other.way}: {_describe_cost(other)}"
     if choice.too_large:
-        return (
-            f"{sentence}; all of the network would take {memory_text(choice.too_large)} in a process, which is too much"
-        )
-    return f"{sentence}; it cannot be shared out: {choice.uncut.rstrip('.')}" if choice.uncut else sentence
+        return f"{sentence}; the full network would need {memory_text(choice.too_large)} per process and does not fit"
+    return f"{sentence}; the network cannot be partitioned: {choice.uncut.rstrip('.')}" if choice.uncut else sentence
 
 
-def _explained(cost: Cost) -> str:
+def _describe_cost(cost: Cost) -> str:
     if cost.way.replicas == 1:
-        return f"{seconds_text(cost.seconds)} a step"
+        return f"{seconds_text(cost.seconds)} per step"
     weights = f"{cost.parameters / 1e6:.3g} million" if cost.parameters >= 1e6 else f"{cost.parameters:,}"
     parts = f"{seconds_text(cost.step)} in each replica, {seconds_text(cost.exchange)} to average {weights} weights"
-    return f"{seconds_text(cost.seconds)} a step ({parts})"
+    return f"{seconds_text(cost.seconds)} per step ({parts})"
 
 
-_STRATEGY = "allreduce"  # whose exchange is priced
+_STRATEGY = "allreduce"  # The only strategy whose communication the planner models.
 
 
 def choice(config: Config, processes: int, cluster: Cluster, per_node: int | None, memory: float | None) -> Choice:
-    """The cheapest way for so many processes, each of which would have a minibatch of `--batch-size` examples alone.
+    """Choose the fastest parallelism plan for a run, with a global batch of `processes` times `--batch-size`.
 
     Args:
-        config: of the run.
-        processes: how many.
-        cluster: whose prices count.
-        per_node: processes on each node; None: as many as it has cores.
-        memory: bytes of a node; None: enough.
+        config: Configuration of the run.
+        processes: Number of processes to use.
+        cluster: The cluster whose cost model is used.
+        per_node: Number of processes on each node. None places one per core.
+        memory: Bytes of memory per node. None means unlimited.
     """
-    _check(config)
+    _check_supported_options(config)
     options = config.training
     precision = "float32" if options.dtype == "auto" else options.dtype
     try:
         network, width = outline(config.model, precision)
     except UsageError as error:
-        raise UsageError(f"{error.marked.rstrip('.')}; or give {flag('split')} a number.") from error
-    shared = {} if memory is None else {"memory": memory / Placement(cluster.nodes, processes, per_node).most}
-    kept = copies(options.optimizer, options.momentum)
+        raise UsageError(f"{error.marked.rstrip('.')}. Alternatively, set {flag('split')} to a number.") from error
+    memory_limit = {} if memory is None else {"memory": memory / Placement(cluster.nodes, processes, per_node).most}
+    values_per_weight = copies(options.optimizer, options.momentum)
     batch = processes * (options.batch_size or 0)
-    return choose(Job(network, width, batch, processes, cluster, per_node, precision, copies=kept, **shared))
+    return choose(
+        Job(network, width, batch, processes, cluster, per_node, precision, copies=values_per_weight, **memory_limit)
+    )
 
 
-def decided(config: Config, found: Choice) -> Config:
-    """`config` in the way that was found; an update has as many examples as before."""
-    way = found.best.way
-    sharing, batch = way.sharing, (config.training.batch_size or 0) * way.sharing.ranks
+def decided(config: Config, chosen: Choice) -> Config:
+    """Return `config` with the chosen parallelism plan applied. The global batch size stays the same."""
+    parallel_plan = chosen.best.way
+    layout, batch = parallel_plan.sharing, (config.training.batch_size or 0) * parallel_plan.sharing.ranks
     return config.changed(
-        workers=way.replicas, split=sharing.ranks, cut=sharing.cut, microbatches=sharing.microbatches, batch_size=batch
+        workers=parallel_plan.replicas,
+        split=layout.ranks,
+        cut=layout.cut,
+        microbatches=layout.microbatches,
+        batch_size=batch,
     )
 
 
 def decisions(config: Config) -> dict[str, Any]:
-    """What `decided` has set."""
+    """Return the values of the options that the parallelism planner sets in `config`."""
     return {name: config[name] for name in ("workers", "split", "cut", "microbatches", "batch_size")}
 
 
 def agreed(config: Config, comm: Communicator) -> Config:
-    """`config` with what the first rank has decided, whose machine may have more memory. Collective."""
+    """Return `config` with rank 0's parallelism plan, as ranks with less memory may choose another. Collective."""
     return config.changed(**json.loads(share_text(comm, json.dumps(decisions(config)))))
 
 
 def as_options(config: Config) -> list[str]:
-    """What was decided, for a command line."""
-    found = {f"--{name.replace('_', '-')}": value for name, value in decisions(config).items() if value is not None}
-    return [str(word) for pair in found.items() for word in pair]
+    """Return the options that the parallelism planner sets in `config` as command-line arguments."""
+    options = {f"--{name.replace('_', '-')}": value for name, value in decisions(config).items() if value is not None}
+    return [str(argument) for pair in options.items() for argument in pair]
 
 
-def _check(config: Config) -> None:
-    """Refuse what the price would not be that of."""
-    p, t, usual, auto = config.parallel, config.training, ParallelOptions(), f"{flag('split')} auto"
-    number = f"or give {flag('split')} a number"
+def _check_supported_options(config: Config) -> None:
+    """Raise `UsageError` if `config` uses an option that the planner's cost model does not cover."""
+    parallel, training, defaults, auto = config.parallel, config.training, ParallelOptions(), f"{flag('split')} auto"
+    alternative = f"set {flag('split')} to a number"
     check_minimums(config)
-    if p.strategy != _STRATEGY:
+    if parallel.strategy != _STRATEGY:
         raise UsageError(
-            f"{auto} counts with gradients that are averaged at every step, and {flag('strategy')} is {p.strategy}: "
-            f"use {flag('strategy')} {_STRATEGY}, {number}."
+            f"{auto} assumes that gradients are averaged in every step, but {flag('strategy')} is {parallel.strategy}. "
+            f"Use {flag('strategy')} {_STRATEGY}, or {alternative}."
         )
-    if options := [flag(name) for name in p.of_strategy()]:
-        raise UsageError(f"{auto} has no price for {', '.join(options)}: leave it out, {number}.")
-    if (p.cut, p.microbatches) != (usual.cut, usual.microbatches):
-        raise UsageError(f"{auto} decides {flag('cut')} and {flag('microbatches')}, too: leave them out, {number}.")
-    if p.recompute:
+    if options := [flag(name) for name in parallel.of_strategy()]:
+        raise UsageError(f"{auto} cannot predict the cost of {', '.join(options)}. Use the defaults, or {alternative}.")
+    if (parallel.cut, parallel.microbatches) != (defaults.cut, defaults.microbatches):
         raise UsageError(
-            f"{auto} does not count the memory that {flag('recompute')} spares, but its time: leave it out, {number}."
+            f"{auto} also chooses {flag('cut')} and {flag('microbatches')}. Remove these options, or {alternative}."
         )
-    if t.device != "cpu":
-        raise UsageError(f"{auto} has the prices of processor cores, and {flag('device')} is {t.device}: {number[3:]}.")
-    if t.batch_size is None or t.batch_size < 1:
+    if parallel.recompute:
         raise UsageError(
-            f"{auto} keeps the examples of an update as many as they are, and must know them: give "
-            f"{flag('batch_size')}, those of one process, such as 100."
+            f"{auto} does not model the memory that {flag('recompute')} saves. Remove {flag('recompute')}, or "
+            f"{alternative}."
+        )
+    if training.device != "cpu":
+        raise UsageError(
+            f"{auto} has a cost model only for CPUs, but {flag('device')} is {training.device}. "
+            f"Set {flag('split')} to a number."
+        )
+    if training.batch_size is None or training.batch_size < 1:
+        raise UsageError(
+            f"{auto} needs an explicit batch size to keep the global batch size constant. Set {flag('batch_size')} "
+            "to the number of examples per process, such as 100."
         )

@@ -1,4 +1,4 @@
-"""What a step takes a network that several ranks of a cluster share: virtual time, without the mathematics."""
+"""Timing-only simulation of a training step of one model-parallel replica, and estimates of its memory."""
 
 import math
 import re
@@ -25,18 +25,18 @@ from anabranch.training.config.schema import ModelOptions
 from anabranch.types import Batch
 
 _SPANS, _TASK = 100_000, "a step"
-_STEPS = 2  # that count, after one that does not
+_STEPS = 2  # Number of timed steps, after one warm-up step.
 
 
 @dataclass(frozen=True)
 class Sharing:
-    """A way to share a network out.
+    """The model parallelism settings of one replica of a network.
 
     Attributes:
-        ranks: to how many.
-        cut: by what.
-        microbatches: in which a minibatch is computed.
-        recompute: whether ranks compute their layers again on the way back, to spare memory.
+        ranks: Number of ranks across which the network is partitioned.
+        cut: Type of parallelism: "units" (tensor), "layers" (pipeline) or "examples" (hybrid).
+        microbatches: Number of microbatches per minibatch.
+        recompute: Whether activations are recomputed in the backward pass to save memory.
     """
 
     ranks: int
@@ -47,15 +47,15 @@ class Sharing:
 
 @dataclass(frozen=True)
 class StepTime:
-    """What a step takes.
+    """The simulated time and traffic of one training step of a model-parallel replica.
 
     Attributes:
-        sharing: of the network.
-        seconds: of a step.
-        spent: parts of the ranks' time, by the ledger's kinds.
-        parameters: of the rank that has the most.
-        sent: bytes that all ranks send in a step.
-        ledger: of all steps.
+        layout: Model parallelism settings of the replica.
+        seconds: Virtual seconds per step.
+        spent: Fractions of the ranks' time spent computing, communicating and waiting.
+        parameters: Largest number of parameters on one rank.
+        sent: Bytes sent per step by all ranks together.
+        ledger: Time breakdown and timeline of all simulated steps, including the warm-up.
     """
 
     sharing: Sharing
@@ -70,33 +70,30 @@ def step_time(
     network: nn.Module,
     width: int,
     batch: int,
-    sharing: Sharing,
+    layout: Sharing,
     cluster: Cluster,
     per_node: int | None = None,
     precision: Precision = "float32",
 ) -> StepTime:
-    """Take some steps in virtual time.
+    """Simulate a few training steps of a model-parallel replica, without computing, and return the cost per step.
 
     Args:
-        network: an outline, without values.
-        width: of an example.
-        batch: examples of a step.
-        sharing: of the network.
-        cluster: on which.
-        per_node: ranks on each node; None: as many as it has cores.
-        precision: of the arithmetic.
-
-    Raises:
-        UsageError: the network cannot be shared out so, or the cluster has no room for the ranks.
+        network: The network, on the meta device.
+        width: Number of input features.
+        batch: Number of examples per step.
+        layout: Model parallelism settings.
+        cluster: The simulated cluster.
+        per_node: Number of ranks on each node. Default: one per core.
+        precision: Precision of the computation.
     """
-    cut = plan(network, (width,), sharing.ranks, sharing.cut)
-    lasting = replace(cluster, failures=())  # a step is too short for them
-    stage = Stage(lasting, 1, per_node, {_TASK: Load("autograd", 0, 0, 0)}, precision, split=sharing.ranks)
-    world = stage.world(spans=_SPANS)
+    split_plan = plan(network, (width,), layout.ranks, layout.cut)
+    reliable_cluster = replace(cluster, failures=())  # Failures are irrelevant to the time of a single step.
+    context = Stage(reliable_cluster, 1, per_node, {_TASK: Load("autograd", 0, 0, 0)}, precision, split=layout.ranks)
+    world = context.world(spans=_SPANS)
 
-    def steps(comm: SimulatedCommunicator) -> tuple[float, float]:
-        own = SplitBackPropagation(SplitNetwork(cut, comm, sharing.microbatches, sharing.recompute))
-        objective = stage.staged(UncomputedNetwork(own, width), _TASK, comm)
+    def run_steps(comm: SimulatedCommunicator) -> tuple[float, float]:
+        split_objective = SplitBackPropagation(SplitNetwork(split_plan, comm, layout.microbatches, layout.recompute))
+        objective = context.staged(UncomputedNetwork(split_objective, width), _TASK, comm)
         examples = Batch(torch.empty(batch, 0))
         objective.gradient(examples)
         began = comm.clock()
@@ -104,46 +101,49 @@ def step_time(
             objective.gradient(examples)
         return began, comm.clock()
 
-    found = world.run(steps)
+    intervals = world.run(run_steps)
     accounts = world.ledger.accounts()
     spent = {kind: sum(getattr(account, kind) for account in accounts) for kind in KINDS}
-    whole = sum(spent.values()) or 1.0
+    total = sum(spent.values()) or 1.0
     return StepTime(
-        sharing,
-        (max(end for _, end in found) - max(began for began, _ in found)) / _STEPS,
-        {kind: seconds / whole for kind, seconds in spent.items()},
-        most_parameters(cut),
+        layout,
+        (max(end for _, end in intervals) - max(began for began, _ in intervals)) / _STEPS,
+        {kind: seconds / total for kind, seconds in spent.items()},
+        most_parameters(split_plan),
         sum(account.sent for account in accounts) / (_STEPS + 1),
         world.ledger,
     )
 
 
-def most_parameters(cut: SplitPlan) -> int:
-    """Of the rank that has the most."""
-    return max(parameters(cut, rank) for rank in range(cut.ranks))
+def most_parameters(split_plan: SplitPlan) -> int:
+    """Return the largest number of parameters that any rank holds under a partition plan."""
+    return max(parameters(split_plan, rank) for rank in range(split_plan.ranks))
 
 
 class Outline(NamedTuple):
-    """Attributes: `network`, on meta tensors; `width`, of an example."""
+    """A network on the meta device, and its number of input features (`width`)."""
 
     network: nn.Module
     width: int
 
 
 def outline(options: ModelOptions, precision: Precision = "float32") -> Outline:
-    """That of the network which `options` describe."""
-    found = options.description
-    if found.kind == "dbn":
+    """Build the built-in network that `options` describe on the meta device, without allocating its weights."""
+    description = options.description
+    if description.kind == "dbn":
         raise UsageError(
-            f"{flag('model')} {options.model} is a deep belief network, which learns layer by layer: give the network "
-            "that it is fine-tuned as, like mlp:784-500-10."
+            f"{flag('model')} {options.model} is a deep belief network, which is trained layer by layer. Pass the "
+            "network that it is fine-tuned as, such as mlp:784-500-10."
         )
-    if not found.layered:
-        raise UsageError(f"{flag('model')} {options.model} is not one of ours: write its like, as mlp:784-500-10.")
-    shape = found.network.shape if found.of_pictures else found.sizes[:1]
-    if not shape or (found.of_pictures and found.network.outputs is None):
+    if not description.layered:
         raise UsageError(
-            f"{flag('model')} {options.model} has no sizes of its own, from the inputs to the outputs: write them, as "
+            f"{flag('model')} {options.model} is not a built-in layered network, so its cost cannot be estimated. "
+            "Pass a similar built-in network, such as mlp:784-500-10."
+        )
+    shape = description.network.shape if description.of_pictures else description.sizes[:1]
+    if not shape or (description.of_pictures and description.network.outputs is None):
+        raise UsageError(
+            f"{flag('model')} {options.model} does not specify its input and output sizes. Include them, as "
             "in mlp:784-500-10, cnn:28x28-conv32@5-max2-512-10 or lenet5:28x28-10."
         )
     with torch.device("meta"):
@@ -155,19 +155,21 @@ _STATE: dict[RuleName, int] = {"sgd": 1, "adagrad": 1, "adam": 2, "adamw": 2}
 
 
 def copies(rule: RuleName = "sgd", momentum: float | None = None) -> int:
-    """Numbers that are kept for each weight: itself, its gradient, and the state of the update rule.
+    """Return how many values training stores per weight: the weight, its gradient and the optimizer state.
 
     Args:
-        rule: which.
-        momentum: of sgd; None: it has some.
+        rule: Name of the optimizer.
+        momentum: Momentum of SGD. None counts as nonzero.
     """
     return 2 + (0 if rule == "sgd" and momentum == 0 else _STATE[rule])
 
 
 def parse_memory(text: str) -> float:
-    """Bytes from a text such as 8GB or 1.5 GiB."""
-    found = re.fullmatch(r"(\d+(?:\.\d+)?) ?([MGT]i?B)", text.strip(), re.ASCII | re.IGNORECASE)
+    """Parse a memory size such as "8GB" or "1.5 GiB" into bytes."""
+    size = re.fullmatch(r"(\d+(?:\.\d+)?) ?([MGT]i?B)", text.strip(), re.ASCII | re.IGNORECASE)
     scale = {unit.lower(): scale for unit, scale in UNITS.items()}
-    if found is None or float(found[1]) == 0:
-        raise UsageError(f"{flag('memory')} {text} is no size: write a number and its unit, as in 8GB or 500MB.")
-    return float(found[1]) * scale[found[2].lower()]
+    if size is None or float(size[1]) == 0:
+        raise UsageError(
+            f"Invalid size for {flag('memory')}: {text}. Use a positive number with a unit, as in 8GB or 500MB."
+        )
+    return float(size[1]) * scale[size[2].lower()]

@@ -1,4 +1,4 @@
-"""What one run in virtual time comes to: a row of figures, for tables, pictures and `sweep.json`."""
+"""The result row of a simulated run, which goes into a sweep's table, its charts and `sweep.json`."""
 
 from collections import Counter
 from collections.abc import Sequence
@@ -12,48 +12,58 @@ from anabranch.strategies.parameter_server.transport import mean
 from anabranch.training.run_directory import read_record
 
 
-def timing_row(stage: Stage, accounts: Sequence[Account], tasks: Sequence[dict[str, Any]], outcome: str) -> Row:
-    """The figures of time and traffic.
+def timing_row(context: Stage, accounts: Sequence[Account], tasks: Sequence[dict[str, Any]], outcome: str) -> Row:
+    """Return the timing and traffic metrics of a simulated run.
 
     Args:
-        stage: what the run played on.
-        accounts: of all ranks.
-        tasks: each one's name, epochs and virtual seconds.
-        outcome: FINISHED, or what broke the run off.
+        context: The cluster and rank layout of the run.
+        accounts: Time breakdown of every rank.
+        tasks: Name, number of epochs and virtual seconds of each training task.
+        outcome: `FINISHED`, or a description of the failure that aborted the run.
     """
-    first = stage.servers * stage.split
-    working, serving = accounts[first : first + stage.workers * stage.split], accounts[:first]
-    spent = {kind: sum(getattr(account, kind) for account in working) for kind in KINDS}
-    whole = sum(spent.values())
+    server_ranks = context.servers * context.split
+    worker_accounts, server_accounts = (
+        accounts[server_ranks : server_ranks + context.workers * context.split],
+        accounts[:server_ranks],
+    )
+    spent = {kind: sum(getattr(account, kind) for account in worker_accounts) for kind in KINDS}
+    total = sum(spent.values())
     epochs, seconds = sum(t["epochs"] for t in tasks), sum(t["virtual_seconds"] for t in tasks)
     return {
-        "workers": stage.workers,
-        "nodes": stage.placement.nodes_used,
-        "oversubscribed": stage.placement.oversubscribed,
+        "workers": context.workers,
+        "nodes": context.placement.nodes_used,
+        "oversubscribed": context.placement.oversubscribed,
         "outcome": outcome,
         "virtual_seconds": max(account.clock for account in accounts),
         "seconds_per_epoch": seconds / epochs if epochs and outcome == FINISHED else None,
-        **{kind: spent[kind] / whole if whole else None for kind in KINDS},
-        "bytes_per_worker": sum(account.sent for account in working) / stage.workers,
-        **({"bytes_per_server": sum(account.sent for account in serving) / stage.servers} if serving else {}),
+        **{kind: spent[kind] / total if total else None for kind in KINDS},
+        "bytes_per_worker": sum(account.sent for account in worker_accounts) / context.workers,
+        **(
+            {"bytes_per_server": sum(account.sent for account in server_accounts) / context.servers}
+            if server_accounts
+            else {}
+        ),
         "tasks": [{key: task[key] for key in ("task", "epochs", "virtual_seconds")} for task in tasks],
-        **_staleness(tasks),
+        **_summarize_staleness(tasks),
     }
 
 
-def _staleness(tasks: Sequence[dict[str, Any]]) -> Row:
-    """How many pushes were so many versions late, over all tasks; nothing where there were none."""
-    ages: Counter[int] = Counter()
+def _summarize_staleness(tasks: Sequence[dict[str, Any]]) -> Row:
+    """Return the histogram and mean of gradient staleness over all tasks, or an empty dict if nothing was pushed."""
+    histogram: Counter[int] = Counter()
     for task in tasks:
-        for age, times in task.get("traffic", {}).get("staleness", {}).items():
-            ages[int(age)] += times
-    if not ages:
+        for staleness, count in task.get("traffic", {}).get("staleness", {}).items():
+            histogram[int(staleness)] += count
+    if not histogram:
         return {}
-    return {"staleness": {str(age): ages[age] for age in sorted(ages)}, "mean_staleness": mean(ages)}
+    return {
+        "staleness": {str(staleness): histogram[staleness] for staleness in sorted(histogram)},
+        "mean_staleness": mean(histogram),
+    }
 
 
 def learning_row(summary: dict[str, Any]) -> Row:
-    """The figures of what a finished run has learnt."""
+    """Extract the test error, layer losses and other training results from the summary of a finished run."""
     layers = [task for task in summary["tasks"] if task["task"].startswith("layer")]
     remarks = [task["remark"] for task in summary["tasks"] if task.get("remark")]
     return {
@@ -69,7 +79,7 @@ def learning_row(summary: dict[str, Any]) -> Row:
 
 
 def seconds_to_target(record: Path, target: float) -> float | None:
-    """Virtual seconds until the test error first was `target` (a fraction) or less; None: never."""
+    """Return the virtual seconds until the test error first fell to `target` (a fraction), or None if it never did."""
     for line in read_record(record):
         if line["kind"] == "epoch" and line.get("test_error", 1.0) <= target:
             return float(line["virtual_clock"])

@@ -1,4 +1,4 @@
-"""Runs or resumes a sweep: the same training on several numbers of simulated workers, one after another."""
+"""Sweeps, which run the same training on several numbers of simulated workers, one after another."""
 
 import json
 import signal
@@ -14,6 +14,7 @@ from anabranch.data import Dataset
 from anabranch.errors import Interrupted, PeerLost, UsageError, flag
 from anabranch.simulation.cluster import Cluster, to_toml
 from anabranch.simulation.cluster.toml import is_kept
+from anabranch.simulation.cluster.units import describe_implausible_values, describe_links
 from anabranch.simulation.pictures import draw_timeline
 from anabranch.simulation.rows import learning_row, seconds_to_target, timing_row
 from anabranch.simulation.stage import ClusterBackend, Stage, make_stage
@@ -38,85 +39,87 @@ from anabranch.training.trainer import Trainer
 from anabranch.utils.cores import cores
 from anabranch.utils.environment import environment
 from anabranch.utils.files import make_folder, write_json, write_text
-from anabranch.utils.formatting import counted, quoted
+from anabranch.utils.formatting import COLUMNS, counted, quoted, wrapped
 from anabranch.utils.status import logger, printing_status
 
-SPANS = 200_000  # of a time line: more than a viewer draws, and some tens of megabytes
+SPANS = 200_000  # Limit per timeline: more than a trace viewer can draw, and tens of megabytes on disk.
 
 
 @dataclass(frozen=True)
 class SweepResult:
-    """The figures of one number of workers, and its time line where it ran now and was to be traced."""
+    """The results of one run of a sweep, and its recorded timeline if the run was traced in this process."""
 
     row: Row
     ledger: Ledger | None
 
 
-def time_alone(run: ResolvedRun, stage: Stage, *, traced: bool, progress: bool = True) -> SweepResult:
-    """Go through `run` without the mathematics."""
-    logger.info(f"{counted(stage.workers, 'simulated worker')}, timing only")
-    backend = ClusterBackend(stage, spans=SPANS if traced else 0)
+def time_alone(run: ResolvedRun, context: Stage, *, traced: bool, progress: bool = True) -> SweepResult:
+    """Simulate the timing of `run` without computing gradients or updating weights."""
+    logger.info(f"{counted(context.workers, 'simulated worker')}, timing only")
+    backend = ClusterBackend(context, spans=SPANS if traced else 0)
     trainer = TimingTrainer(replace(run, threads=1), backend=backend, display=make_display() if progress else Display())
     try:
-        done, outcome = trainer.train()["tasks"], FINISHED
+        tasks, outcome = trainer.train()["tasks"], FINISHED
     except PeerLost as lost:
-        done, outcome = [], _broken_off(lost, backend.ledger)
+        tasks, outcome = [], _describe_failure(lost, backend.ledger)
     except KeyboardInterrupt as error:
-        raise Interrupted(signal.SIGINT, "stopped; a run for its time alone keeps nothing: start it again.") from error
-    return SweepResult(timing_row(stage, backend.ledger.accounts(), done, outcome), backend.ledger if traced else None)
+        message = "Interrupted. A timing-only run saves no checkpoints, so start it again."
+        raise Interrupted(signal.SIGINT, message) from error
+    return SweepResult(
+        timing_row(context, backend.ledger.accounts(), tasks, outcome), backend.ledger if traced else None
+    )
 
 
-def learn(run: ResolvedRun, stage: Stage, folder: Path, *, traced: bool, target: float | None) -> SweepResult:
-    """Train in `folder`, or go on there, or read what was finished there.
+def learn(run: ResolvedRun, context: Stage, folder: Path, *, traced: bool, target: float | None) -> SweepResult:
+    """Train on the simulated cluster in the run directory `folder`, resuming an earlier run if there is one.
 
-    Raises:
-        Interrupted: a signal came; a checkpoint was written.
-        AnabranchError: as `Trainer.train`; but not when a rank is lost, which is a result.
+    A finished run is not repeated: its stored result is returned. A rank failure that aborts the run is recorded in
+    the result and not raised. A signal writes a checkpoint and raises `Interrupted`.
     """
     display, resume = make_display(), RunDirectory(folder).config.exists()
     run = run.written_to(folder)
-    place = open_run_directory(run, resume=resume)
+    directory = open_run_directory(run, resume=resume)
     if resume:
-        check_same_settings(place, run.config)
-    if finished := place.read_simulation():
-        logger.info(f"{counted(stage.workers, 'simulated worker')}: finished before")
-        return SweepResult(finished, None)
-    start = load_world(place.checkpoints) if resume else []
+        check_same_settings(directory, run.config)
+    if stored_row := directory.read_simulation():
+        logger.info(f"{counted(context.workers, 'simulated worker')}: already finished")
+        return SweepResult(stored_row, None)
+    start = load_world(directory.checkpoints) if resume else []
     if start and traced:
-        logger.info("no time line: this run goes on, and what was before is not known")
+        logger.info("No timeline is written for a resumed run, because its earlier part is unknown.")
         traced = False
-    backend = ClusterBackend(stage, spans=SPANS if traced else 0, start=start)
+    backend = ClusterBackend(context, spans=SPANS if traced else 0, start=start)
     try:
         with printing_status(display.say):
-            summary = Trainer(run, backend, place, display, test_each_epoch=target is not None).train()
-        row = timing_row(stage, backend.ledger.accounts(), summary["tasks"], FINISHED) | learning_row(summary)
+            summary = Trainer(run, backend, directory, display, test_each_epoch=target is not None).train()
+        row = timing_row(context, backend.ledger.accounts(), summary["tasks"], FINISHED) | learning_row(summary)
     except PeerLost as lost:
-        row = timing_row(stage, backend.ledger.accounts(), [], _broken_off(lost, backend.ledger))
+        row = timing_row(context, backend.ledger.accounts(), [], _describe_failure(lost, backend.ledger))
     except Interrupted as error:
-        where = f"{str(error).rstrip('.')} on {counted(stage.workers, 'worker')}"
-        again = f"go on with the same command and --out {quoted(folder.parent)}"
-        raise Interrupted(error.exit_code - 128, f"{where}: {again}") from error
+        where = f"{str(error).rstrip('.')} on {counted(context.workers, 'worker')}"
+        advice = f"To resume, repeat the command with --out {quoted(folder.parent)}"
+        raise Interrupted(error.exit_code - 128, f"{where}. {advice}") from error
     if target is not None:
-        row["seconds_to_target"] = seconds_to_target(place.steps, target)
-    write_json(place.simulation, row)
+        row["seconds_to_target"] = seconds_to_target(directory.steps, target)
+    write_json(directory.simulation, row)
     return SweepResult(row, backend.ledger if traced else None)
 
 
-def _broken_off(lost: PeerLost, ledger: Ledger) -> str:
-    at = max(account.clock for account in ledger.accounts())
-    return f"{lost.who} was lost at {at:.6g} s"
+def _describe_failure(lost: PeerLost, ledger: Ledger) -> str:
+    seconds = max(account.clock for account in ledger.accounts())
+    return f"{lost.who} was lost at {seconds:.6g} s"
 
 
 @dataclass(frozen=True)
 class Sweep:
-    """A sweep's output folder and the conditions that all its runs share.
+    """The output directory of a sweep over worker counts, and the settings that all its runs share.
 
     Attributes:
-        folder: holds the results, and a run directory for each number of workers.
-        cluster: the simulated cluster.
-        tasks_per_node: workers on each node; None fills the nodes.
-        target_error: the error whose time of first arrival is measured, if any.
-        timing_only: whether to predict times without training.
+        folder: Output directory, with the results and a run directory for each number of workers.
+        cluster: The simulated cluster.
+        tasks_per_node: Number of workers on each node. None fills each node before using the next.
+        target_error: Test error, as a fraction, for the time-to-target measurement. None skips that measurement.
+        timing_only: Whether to predict times without training.
     """
 
     folder: Path
@@ -127,11 +130,14 @@ class Sweep:
 
     @property
     def directory(self) -> SweepDirectory:
-        """The files in the output folder."""
+        """The paths of the files in the output directory."""
         return SweepDirectory(self.folder)
 
     def prepare(self, config: Config, counts: Sequence[int]) -> list[tuple[ResolvedRun, Stage]]:
-        """Resolve a run for each worker count, so that none is refused hours later, and set up the folder."""
+        """Resolve and validate the run for each worker count, and set up the output directory.
+
+        All runs are validated before the first one starts, so that none is rejected hours later.
+        """
         started = self.directory.find_runs()
         if started:
             stored = load_run_config(started[0])
@@ -140,91 +146,107 @@ class Sweep:
                 config = config.changed(steps="plain")
         dataset = load_data(config, next((note for run in started if (note := run.read_data_note())), None))
         if self.target_error is not None and not dataset.classes:
-            raise UsageError(f"--target-error wants labels, but {dataset.name} has none: leave it out.")
-        stages = self._resolve_runs(config, counts, dataset)
+            raise UsageError(f"--target-error needs class labels, but {dataset.name} has none. Remove --target-error.")
+        runs = self._resolve_runs(config, counts, dataset)
         make_folder(self.folder)
         if started:
             self._check_same_conditions(config)
         self._write_conditions(config)
-        if self.timing_only:  # it starts from scratch, and an earlier timeline may belong to other options
+        if self.timing_only:  # The sweep starts from scratch, and an old timeline may come from other options.
             for name in (self.directory.trace.name, "timeline.png", "timeline.svg"):
                 (self.folder / name).unlink(missing_ok=True)
-        return stages
+        self._log_links([stage for _, stage in runs])
+        return runs
 
-    def run(self, stages: Sequence[tuple[ResolvedRun, Stage]], traced: int) -> Iterator[Row]:
-        """Yield the row of each run as it ends, and keep `sweep.json` up to date.
+    def run(self, runs: Sequence[tuple[ResolvedRun, Stage]], traced: int) -> Iterator[Row]:
+        """Yield the result row of each run as it ends, and keep `sweep.json` up to date.
 
         Args:
-            stages: the result of `prepare`.
-            traced: the worker count whose timeline is drawn.
+            runs: The result of `prepare`.
+            traced: The worker count whose timeline is drawn.
         """
         rows: list[Row] = []
-        for run, stage in stages:
+        for run, context in runs:
             if self.timing_only:
-                result = time_alone(run, stage, traced=run.workers == traced)
+                result = time_alone(run, context, traced=run.workers == traced)
             else:
                 path = self.directory.get_run(run.workers).path
-                result = learn(run, stage, path, traced=run.workers == traced, target=self.target_error)
+                result = learn(run, context, path, traced=run.workers == traced, target=self.target_error)
             rows.append(result.row)
             write_json(self.directory.results, relative(rows))
             yield result.row
             if result.ledger:
-                self._write_timeline(result.ledger, stage)
+                self._write_timeline(result.ledger, context)
 
     def _resolve_runs(self, config: Config, counts: Sequence[int], dataset: Dataset) -> list[tuple[ResolvedRun, Stage]]:
-        stages = []
+        runs = []
         for workers in counts:
             run = resolve(config.changed(workers=workers, world="simulated", out=""), dataset, cores())
-            config = config.changed(dtype=run.numerics.precision)  # decided once: the runs must not differ in it
-            stage = make_stage(run, self.cluster, self.tasks_per_node)
+            config = config.changed(dtype=run.numerics.precision)  # All runs must use the same precision.
+            context = make_stage(run, self.cluster, self.tasks_per_node)
             if self.timing_only:
                 check_timing_only(run)
-            stages.append((run, stage))
-        return stages
+            runs.append((run, context))
+        return runs
+
+    def _log_links(self, contexts: Sequence[Stage]) -> None:
+        """Log the bandwidth and latency of the links that the runs use, so that a wrong unit is noticed early."""
+        network, links = self.cluster.network, {}
+        if network.between and any(context.placement.nodes_used > 1 for context in contexts):
+            links["between"] = network.between
+        if any(context.placement.max_per_node > 1 for context in contexts):
+            links["inside"] = network.inside
+        logger.info(describe_links(links) if links else "No link is used, because the run has a single rank.")
+        for notice in describe_implausible_values(links):
+            for line in wrapped(notice, COLUMNS):
+                logger.info(line)
 
     def _check_same_conditions(self, config: Config) -> None:
-        """Refuse to resume if anything has changed that the virtual time depends on."""
+        """Raise `UsageError` if a setting that affects virtual time has changed since the sweep started."""
         if self.timing_only:
-            raise UsageError(f"{self.folder} holds runs with the mathematics: give --timing-only another --out.")
+            raise UsageError(f"{self.folder} already holds training runs. Use a different --out with --timing-only.")
 
-        def other_conditions(path: Path) -> UsageError:
+        def make_mismatch_error(path: Path) -> UsageError:
             return UsageError(
-                f"the sweep in {self.folder} has another cluster, --tasks-per-node or --target-error (see {path}): "
-                "give the same, or another --out."
+                f"The sweep in {self.folder} was started with a different cluster, --tasks-per-node or --target-error "
+                f"(see {path}). Use the same settings, or a different --out."
             )
 
         path = self.directory.cluster
         if not (path.exists() and is_kept(self.cluster, path, augmented=config.data.augment is not None)):
-            raise other_conditions(path)
+            raise make_mismatch_error(path)
         path = self.directory.conditions
-        stored = read_json(path, f"begin anew in another folder, or delete {self.folder}.", keys=())
-        if stored is None or find_changed_settings(stored, self._own_settings):
-            raise other_conditions(path)
+        stored = read_json(path, f"Start again in another directory, or delete {self.folder}.", keys=())
+        if stored is None or find_changed_settings(stored, self._sweep_settings):
+            raise make_mismatch_error(path)
         for name in find_changed_settings(stored, _get_timing_settings(config)):
             raise UsageError(
-                f"the runs in {self.folder} had another {flag(name)}, by which they took another time: give the same, "
-                "or another --out."
+                f"The runs in {self.folder} used a different {flag(name)}, which affects their timing. Use the same "
+                "value, or a different --out."
             )
 
     @property
-    def _own_settings(self) -> dict[str, Any]:
+    def _sweep_settings(self) -> dict[str, Any]:
         return {"tasks_per_node": self.tasks_per_node, "target_error": self.target_error}
 
     def _write_conditions(self, config: Config) -> None:
         write_text(self.directory.cluster, to_toml(self.cluster))
-        write_text(self.directory.conditions, json.dumps(self._own_settings | _get_timing_settings(config)))
+        write_text(self.directory.conditions, json.dumps(self._sweep_settings | _get_timing_settings(config)))
         write_text(self.directory.options, tomli_w.dumps(tables(config)))
         if not self.directory.environment.exists():
             write_json(self.directory.environment, environment())
 
-    def _write_timeline(self, ledger: Ledger, stage: Stage) -> None:
-        placement, cluster = stage.placement, stage.cluster.name
-        title = f"{counted(stage.workers, 'worker')} on {counted(placement.nodes_used, 'node')} of {cluster}"
-        write_trace(self.directory.trace, ledger.spans, stage.ranks, placement.node, cluster, ledger.cut)
-        draw_timeline(ledger.spans, stage.ranks, title, self.folder / "timeline", ledger.cut)
+    def _write_timeline(self, ledger: Ledger, context: Stage) -> None:
+        placement, cluster = context.placement, context.cluster.name
+        title = f"{counted(context.workers, 'worker')} on {counted(placement.nodes_used, 'node')} of {cluster}"
+        write_trace(self.directory.trace, ledger.spans, context.ranks, placement.node, cluster, ledger.cut)
+        draw_timeline(ledger.spans, context.ranks, title, self.folder / "timeline", ledger.cut)
 
 
 def _get_timing_settings(config: Config) -> dict[str, Any]:
-    """Return the settings that change a run's time but not its result. Defaults are None: old sweeps lack them."""
+    """Return the settings that change a run's time but not its result.
+
+    Settings with default values are returned as None, because sweeps of earlier releases did not store them.
+    """
     names, defaults = [name for name, terms in TERMS.items() if terms.timing], Config()
     return {name: None if config[name] == defaults[name] else config[name] for name in names}

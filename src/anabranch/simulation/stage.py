@@ -1,4 +1,4 @@
-"""A cluster with so many workers on it, ready for runs in virtual time."""
+"""The backend that runs training on a simulated cluster and charges each rank's work to a virtual clock."""
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -24,8 +24,8 @@ from anabranch.simulation.cluster import (
     Pace,
     Placement,
     augmentation_seconds,
-    fates,
-    losses,
+    schedule_failures,
+    schedule_message_losses,
     step_seconds,
     update_seconds,
 )
@@ -39,25 +39,26 @@ from anabranch.training.run import ResolvedRun
 from anabranch.types import Batch
 from anabranch.utils.formatting import counted
 
-_BACK = 2 / 3  # of a step's matrix products are those of back-propagation
+_BACKWARD_FRACTION = 2 / 3  # The backward pass accounts for this fraction of a step's matmuls.
 
 
 @dataclass(frozen=True)
 class Stage:
-    """What a run in virtual time plays on.
+    """The cluster, rank layout and computational costs of one simulated run.
 
     Attributes:
-        cluster: its machines, links, and what disturbs them.
-        workers: how many.
-        per_node: workers on each node; None: as many as it has cores.
-        loads: what a step asks of a core, by the name of the task.
-        precision: of the arithmetic.
-        servers: ranks that serve parameters; they come first, and take a core each.
-        seed: of the run.
-        split: ranks of each worker, and of each server.
-        data_servers: ranks that make minibatches for the workers; they come last, and take a core each.
-        augmenting: seconds of an undisturbed core for changing so many pictures; None: nobody does, or it is free.
-        checkpoints: seconds between those from which workers in step begin again; 0 of others.
+        cluster: The simulated cluster.
+        workers: Number of workers.
+        per_node: Number of ranks on each node. None places one per core.
+        loads: Amount of computation per step, keyed by task name.
+        precision: Precision of the computation.
+        servers: Number of dedicated parameter servers. They have the lowest ranks, and each rank takes a core.
+        seed: Seed of the run.
+        split: Model-parallel size, the number of ranks per worker and per server.
+        data_servers: Number of ranks that prepare minibatches. They have the highest ranks and take a core each.
+        augmenting: Function that returns the seconds that a core needs to augment a given number of images. None if
+            the run uses no augmentation or the cluster has no cost for it.
+        checkpoints: Seconds between the checkpoints from which synchronous workers restart. 0 with parameter servers.
     """
 
     cluster: Cluster
@@ -74,52 +75,53 @@ class Stage:
 
     @property
     def ranks(self) -> int:
-        """Those of servers, workers and data servers."""
+        """The total number of ranks of parameter servers, workers and data servers."""
         return (self.servers + self.workers) * self.split + self.data_servers
 
     @cached_property
     def placement(self) -> Placement:
-        """Who sits where."""
+        """The assignment of ranks to nodes."""
         return Placement(self.cluster.nodes, self.ranks, self.per_node)
 
     def world(self, *, spans: int = 0, start: Sequence[Account] = ()) -> SimulatedWorld:
-        """A world of these ranks, as `SimulatedWorld` describes `spans` and `start`."""
-        lost = losses(self.cluster, self.ranks)
-        if start:  # what was lost before the checkpoint is not lost again
+        """Create a `SimulatedWorld` with the cluster's network costs and failures, passing on `spans` and `start`."""
+        lost = schedule_message_losses(self.cluster, self.ranks)
+        if start:  # A resumed run must not repeat the message losses from before its checkpoint.
             lost = {rank: [(at, delay) for at, delay in lost[rank] if at >= start[rank].clock] for rank in lost}
         costs = NetworkCosts(self.cluster, self.placement, lost, self.split)
-        return SimulatedWorld(self.ranks, costs, fates=fates(self.cluster, self.ranks), spans=spans, start=start)
+        failures = schedule_failures(self.cluster, self.ranks)
+        return SimulatedWorld(self.ranks, costs, fates=failures, spans=spans, start=start)
 
     def staged(self, objective: Objective, name: str, comm: Communicator) -> Objective:
-        """`objective` of the task so named, charged to the clock of this worker."""
-        time = _clock(comm)
-        makers = range(self.ranks - self.data_servers, self.ranks) if self.augmenting else ()
-        pace = self._pace(time, name, (*time.members, *makers) if self.split == 1 else None)
+        """Wrap `objective` so that each step of the task `name` advances this rank's virtual clock."""
+        time = _require_virtual_time(comm)
+        data_server_ranks = range(self.ranks - self.data_servers, self.ranks) if self.augmenting else ()
+        pace = self._create_pace(time, name, (*time.members, *data_server_ranks) if self.split == 1 else None)
         load = self.loads[name]
-        back = 0.0 if load.kind == "contrastive" else _BACK
+        backward_fraction = 0.0 if load.kind == "contrastive" else _BACKWARD_FRACTION
         network = network_of(objective)
         if network or self.split > 1:
             if network:
                 network.worked = worked(network, time, pace, fitting(self.cluster.compute, "autograd", self.precision))
-            load, back = remaining(load, objective), 0.0
-        return Charged(objective, time, pace, self.seconds(name, load), self.update(name), back)
+            load, backward_fraction = remaining(load, objective), 0.0
+        return Charged(objective, time, pace, self.seconds(name, load), self.update(name), backward_fraction)
 
     def read(self, rows: Rows, comm: Communicator) -> Rows:
-        """`rows` as this rank reads them: if they are augmented, that is charged to its clock."""
-        if (price := self.augmenting) is None:
+        """Wrap `rows` so that augmenting them advances this rank's virtual clock, if augmentation has a cost."""
+        if (get_seconds := self.augmenting) is None:
             return rows
-        time = _clock(comm)
-        if time.world_rank >= self.ranks - self.data_servers:  # others have a pace in each task
-            self._pace(time, "data server", None)
+        time = _require_virtual_time(comm)
+        if time.world_rank >= self.ranks - self.data_servers:  # Other ranks get a speed model with each task.
+            self._create_pace(time, "data server", None)
 
-        def charge(pictures: int) -> None:
+        def charge(images: int) -> None:
             pace = self._paces[time.world_rank]
-            time.elapse(pace.stretch(price(pictures), time.clock()), "augmenting")
+            time.elapse(pace.stretch(get_seconds(images), time.clock()), "augmenting")
 
         return ChargedRows(rows, charge)
 
     def seconds(self, name: str, load: Load | None = None) -> Seconds:
-        """What a step of the task so named takes an undisturbed core, or one with this `load`."""
+        """Return a function that gives the nominal seconds of a step of the task `name`, or of `load` if passed."""
 
         def seconds(load: Load, batch: int, fused: bool) -> float:
             return step_seconds(self.cluster.compute, load, batch, self.precision, fused=fused)
@@ -127,21 +129,22 @@ class Stage:
         return partial(seconds, load or self.loads[name])
 
     def update(self, name: str) -> Update:
-        """What an update of weights takes a core that serves the task so named."""
+        """Return a function that gives the nominal seconds of a parameter server's update in the task `name`."""
         compute, load = self.cluster.compute, self.loads[name]
         return lambda weights: update_seconds(compute, load, weights, self.precision)
 
     @cached_property
     def _paces(self) -> dict[int, Pace]:
-        """Of the core of each rank that is at work: one, whatever it does, so that it is disturbed once."""
+        """The speed model of each active rank. Training and augmentation share it, so a pause applies only once."""
         return {}
 
-    def _pace(self, time: VirtualTime, name: str, busy: Sequence[int] | None) -> Pace:
-        """A new one for the task so named, in which the ranks `busy` compute."""
+    def _create_pace(self, time: VirtualTime, name: str, busy: Sequence[int] | None) -> Pace:
+        """Create and register this rank's speed model for the task `name`, in which the ranks `busy` compute."""
         pace = self._paces[time.world_rank] = Pace(
             self.cluster, self.placement, time.world_rank, busy, self.checkpoints
         )
-        pace.start(derive_seed(self.seed, crc32(name.encode())), time.clock())  # for servers, which begin no epoch
+        # Seeded here because servers never start an epoch, which is when workers reseed it.
+        pace.start(derive_seed(self.seed, crc32(name.encode())), time.clock())
         return pace
 
 
@@ -149,7 +152,7 @@ class ClusterBackend(Backend):
     """The backend that runs all ranks in this process and charges their work to the virtual clock of a cluster.
 
     Args:
-        stage: The cluster and the costs of the run's tasks.
+        context: The cluster and the costs of the run's tasks.
         spans: The maximum number of timeline spans to record.
         start: Each rank's time so far, if the run resumes.
 
@@ -159,8 +162,8 @@ class ClusterBackend(Backend):
 
     virtual_time = True
 
-    def __init__(self, stage: Stage, *, spans: int = 0, start: Sequence[Account] = ()) -> None:
-        self.stage, self._world = stage, stage.world(spans=spans, start=start)
+    def __init__(self, context: Stage, *, spans: int = 0, start: Sequence[Account] = ()) -> None:
+        self.stage, self._world = context, context.world(spans=spans, start=start)
 
     @property
     def ledger(self) -> Ledger:
@@ -176,120 +179,124 @@ class ClusterBackend(Backend):
         return self.stage.read(rows, comm)
 
 
-def _clock(comm: Communicator) -> VirtualTime:
-    """That of this rank."""
+def _require_virtual_time(comm: Communicator) -> VirtualTime:
+    """Return the virtual clock of this rank, or raise `UsageError` if `comm` is not simulated."""
     time = virtual_time(comm)
     if time is None:
-        raise UsageError(f"{type(comm).__name__} has no virtual clock to charge: run in a SimulatedWorld.")
+        raise UsageError(
+            f"Simulated costs need a virtual clock, but {type(comm).__name__} has none. Run in a SimulatedWorld."
+        )
     return time
 
 
 @dataclass(frozen=True, eq=False)
 class ChargedRows:
-    """`rows`, with a price for changing them.
+    """A wrapper for training examples that charges their augmentation to the virtual clock.
 
     Attributes:
-        rows: what is read.
-        charge: is told how many were changed, when they are.
-        changing: whether they are read in an epoch, outside of which they are as they are.
+        rows: The wrapped examples.
+        charge: Callback that receives the number of augmented examples in each batch.
+        is_augmenting: Whether the examples are read for an epoch. Outside an epoch they are not augmented.
     """
 
     rows: Rows
     charge: Callable[[int], None]
-    changing: bool = False
+    is_augmenting: bool = False
 
     def __len__(self) -> int:
         return len(self.rows)
 
     @property
     def in_turn(self) -> bool:
-        """Whether they come one after another, as of a stream."""
+        """Whether the examples can only be read sequentially, as from a stream."""
         return isinstance(self.rows, Renewed) and self.rows.in_turn
 
     def in_epoch(self, epoch: int) -> "ChargedRows":
-        """The same rows as they are in `epoch`."""
-        return replace(self, rows=rows_in(epoch, self.rows), changing=True)
+        """Return the examples as they are augmented in `epoch`, with charging turned on."""
+        return replace(self, rows=rows_in(epoch, self.rows), is_augmenting=True)
 
     def take(self, index: Tensor, dtype: torch.dtype) -> Batch:
-        """The examples at `index` [batch]."""
-        return self._charged(self.rows.take(index, dtype))
+        """Return the examples at `index`, a tensor of shape [batch], and charge their augmentation."""
+        return self._charge_batch(self.rows.take(index, dtype))
 
     def take_each(self, indices: Sequence[Tensor], dtype: torch.dtype) -> Iterator[Batch]:
-        """What `take` gives for each of `indices`."""
-        return map(self._charged, taken_each(self.rows, indices, dtype))
+        """Yield one batch for each tensor in `indices`, and charge its augmentation."""
+        return map(self._charge_batch, taken_each(self.rows, indices, dtype))
 
     def chunks(self, size: int, dtype: torch.dtype) -> Iterator[Batch]:
-        """All of them in order, at most `size` at a time."""
-        return map(self._charged, self.rows.chunks(size, dtype))
+        """Yield all examples in order, in batches of at most `size`, and charge their augmentation."""
+        return map(self._charge_batch, self.rows.chunks(size, dtype))
 
-    def _charged(self, batch: Batch) -> Batch:
-        if self.changing:
+    def _charge_batch(self, batch: Batch) -> Batch:
+        if self.is_augmenting:
             self.charge(len(batch))
         return batch
 
 
 def make_stage(run: ResolvedRun, cluster: Cluster, per_node: int | None) -> Stage:
-    """The stage for `run`."""
+    """Create the simulation context for `run` on `cluster`, and check that the cluster can execute the run."""
     model = outlined(run.parts.build, run.config.model, run.dataset, run.seed, run.numerics)
     network = None
     if isinstance(model, DBN) and run.finetuning is not None:
         with torch.device("meta"):
             network = run.classifier(model)
-    work = loads(run, model, network)
-    stage = Stage(
+    task_loads = loads(run, model, network)
+    context = Stage(
         cluster,
         run.workers,
         per_node,
-        work,
+        task_loads,
         run.numerics.precision,
         run.servers,
         run.seed,
         run.span,
         run.data_servers,
-        _augmenting(run, cluster),
+        _make_augmentation_cost(run, cluster),
         0.0 if run.hosting else run.config.run.checkpoint_seconds,
     )
-    if run.one_node and (used := stage.placement.nodes_used) > 1:
+    if run.one_node and (used := context.placement.nodes_used) > 1:
         raise UsageError(
-            f"the workers of {flag('strategy')} {run.one_node} share one memory, but lie on {used} nodes of "
-            f"{cluster.name}: take fewer, or more on a node ({flag('tasks_per_node')}), or another strategy."
+            f"{flag('strategy')} {run.one_node} needs all workers on one node to share memory, but they span {used} "
+            f"nodes of {cluster.name}. Use fewer workers, a larger {flag('tasks_per_node')}, or another strategy."
         )
-    for name in work:
-        stage.seconds(name)(1, True)
-    _ = stage.world()  # refuses what a network cannot be, before hours of the first counts
-    return stage
+    for name in task_loads:
+        context.seconds(name)(1, True)
+    _ = context.world()  # Reject an invalid network now, not after hours of runs with fewer workers.
+    return context
 
 
 def unpriced(run: ResolvedRun, cluster: Cluster) -> str | None:
-    """What to say where augmentation, or what data servers do, takes no virtual time; None where all has its price."""
+    """Return a notice if augmentation or data servers will not affect the simulated time, and otherwise None."""
     if run.config.data.augment is None:
-        said = "reading takes no virtual time: without augmentation data servers gain nothing"
-        return said if run.data_servers else None
+        notice = "Data servers bring no speed-up: without augmentation, loading takes no time."
+        return notice if run.data_servers else None
     if cluster.augmentation is not None:
         return None
-    gain = ", and data servers gain nothing" if run.data_servers else ""
-    return f"{cluster.name} has no price for augmentation: it takes no virtual time{gain}"
+    gain = ", and data servers bring no speed-up" if run.data_servers else ""
+    return f"{cluster.name} has no [augmentation] table, so augmentation takes no time{gain}."
 
 
-def undisturbing(stage: Stage) -> str | None:
-    """What to say where the cluster has a straggler or a failure for ranks that are not there; None without one."""
-    cluster, place = stage.cluster, stage.placement
-    idle = [
-        f"its law '{law.law}'"
+def undisturbing(context: Stage) -> str | None:
+    """Return a notice if a straggler model or failure of the cluster affects no rank of the run, and otherwise None."""
+    cluster, placement = context.cluster, context.placement
+    unused = [
+        f"the straggler law '{law.law}'"
         for law in cluster.stragglers
-        if not any(law.concerns(rank, place.node(rank)) for rank in range(stage.ranks))
+        if not any(law.concerns(rank, placement.node(rank)) for rank in range(context.ranks))
     ]
-    idle += [
-        f"its failure '{failure.kind}' of rank {failure.rank}"
+    unused += [
+        f"the failure '{failure.kind}' of rank {failure.rank}"
         for failure in cluster.failures
-        if failure.rank is not None and failure.rank >= stage.ranks
+        if failure.rank is not None and failure.rank >= context.ranks
     ]
-    where = f"{counted(stage.ranks, 'rank')} on {counted(place.nodes_used, 'node')}"
-    return f"{cluster.name}: no run meets {' or '.join(dict.fromkeys(idle))}, with at most {where}" if idle else None
+    largest_run = f"{counted(context.ranks, 'rank')} on {counted(placement.nodes_used, 'node')}"
+    if not unused:
+        return None
+    return f"{cluster.name}: no run is affected by {' or '.join(dict.fromkeys(unused))}. The largest has {largest_run}."
 
 
-def _augmenting(run: ResolvedRun, cluster: Cluster) -> Callable[[int], float] | None:
-    """Seconds of a core for changing so many pictures of `run`; None where none is changed, or it has no price."""
+def _make_augmentation_cost(run: ResolvedRun, cluster: Cluster) -> Callable[[int], float] | None:
+    """Return a function that gives the seconds to augment a number of images, or None if that takes no time."""
     ranges = run.config.data.augmentation
     if ranges is None or cluster.augmentation is None:
         return None

@@ -1,7 +1,7 @@
-"""A run in virtual time alone: every task and its communication, without the mathematics.
+"""Timing-only runs, which simulate every training task and its communication without computing anything.
 
-The strategies are those of a real run, on tensors without memory; so the times are those of a run with the mathematics
-(a test holds them equal), at the cost of some microseconds a step.
+The real strategies run on meta tensors. The virtual times therefore equal those of a full simulated run (a test checks
+this), while a step takes only microseconds of real time.
 """
 
 from collections.abc import Iterator, Sequence
@@ -35,37 +35,38 @@ from anabranch.training.trainer import Trainer
 from anabranch.training.workload import RunPhases, Summary, Workload
 from anabranch.types import Batch, Step
 
-# What the ranks of a replica tell each other between the layers of a DBN, in virtual time and without the mathematics.
-#
-# Each layer is trained on what the one below makes of the examples (`training/pretrain.py`). Where a layer is shared
-# out, no rank has all of that by itself.
-
 
 def passed_up(run: ResolvedRun, task: str, comm: Communicator, shard: Shard) -> Shard:
-    """`shard` as the layer above that of this `task` reads it; itself, where there is none.
+    """Simulate the communication that passes a data shard through a pretrained, model-parallel DBN layer.
+
+    Each layer trains on the outputs of the layer below (`training/pretrain.py`). If that layer is sharded, the ranks
+    of the replica must gather its outputs: once for data in memory, and on every read otherwise.
 
     Args:
-        run: whose task it is.
-        task: its name.
-        comm: of the replica's ranks.
-        shard: of the task.
+        run: The resolved run.
+        task: Name of the task that trained the layer.
+        comm: Communicator of the replica's ranks.
+        shard: Training data of that task.
+
+    Returns:
+        The training data for the next layer, or `shard` itself if there is no next layer.
     """
-    whole = outlined(run.parts.build, run.config.model, run.dataset, run.seed, run.numerics)
-    layers = whole.layers[:-1] if isinstance(whole, DBN) else []
-    found = next((rbm for number, rbm in enumerate(layers) if layer_name(number, rbm) == task), None)
-    if found is None:
+    model = outlined(run.parts.build, run.config.model, run.dataset, run.seed, run.numerics)
+    layers = model.layers[:-1] if isinstance(model, DBN) else []
+    layer = next((rbm for number, rbm in enumerate(layers) if layer_name(number, rbm) == task), None)
+    if layer is None:
         return shard
-    part = SplitRBM(found, comm)
+    sharded_layer = SplitRBM(layer, comm)
     if isinstance(shard.source, Renewed) or run.dataset.train.mapped:
-        return replace(shard, source=PassedUp(shard.source, part))
+        return replace(shard, source=PassedUp(shard.source, sharded_layer))
     for batch in shard.in_order(CHUNK):
-        _tell(part, batch)
+        _simulate_gather(sharded_layer, batch)
     return shard
 
 
 @dataclass(frozen=True)
 class PassedUp:
-    """Rows of which the ranks tell each other what `part` makes of them, whenever they are read."""
+    """A wrapper for training examples that simulates gathering the outputs of a sharded RBM on every read."""
 
     rows: Rows
     part: SplitRBM
@@ -75,34 +76,37 @@ class PassedUp:
 
     @property
     def in_turn(self) -> bool:
-        """No: of a stream no layer is pretrained."""
+        """Always False, because layers are never pretrained on a sequential stream."""
         return False
 
     def in_epoch(self, epoch: int) -> "PassedUp":
-        """Those of the examples as they are in `epoch`."""
+        """Return a copy that reads the examples as they are augmented in `epoch`."""
         return replace(self, rows=rows_in(epoch, self.rows))
 
     def take(self, index: Tensor, dtype: torch.dtype) -> Batch:
-        """As many examples as `index` [batch] names."""
-        return _tell(self.part, self.rows.take(index, dtype))
+        """Return the examples at `index`, of shape [batch], and simulate gathering the RBM's outputs for them."""
+        return _simulate_gather(self.part, self.rows.take(index, dtype))
 
     def take_each(self, indices: Sequence[Tensor], dtype: torch.dtype) -> Iterator[Batch]:
-        """As `take`, for each of `indices`."""
-        return (_tell(self.part, batch) for batch in taken_each(self.rows, indices, dtype))
+        """Yield one batch for each tensor in `indices`, and simulate gathering the RBM's outputs for it."""
+        return (_simulate_gather(self.part, batch) for batch in taken_each(self.rows, indices, dtype))
 
     def chunks(self, size: int, dtype: torch.dtype) -> Iterator[Batch]:
-        """All of them, at most `size` at a time."""
-        return (_tell(self.part, batch) for batch in self.rows.chunks(size, dtype))
+        """Yield all examples in batches of at most `size`, and simulate gathering the RBM's outputs for each batch."""
+        return (_simulate_gather(self.part, batch) for batch in self.rows.chunks(size, dtype))
 
 
-def _tell(part: SplitRBM, batch: Batch) -> Batch:
-    part(part.weight.new_empty(len(batch), part.visible))
+def _simulate_gather(layer: SplitRBM, batch: Batch) -> Batch:
+    layer(layer.weight.new_empty(len(batch), layer.visible))
     return batch
 
 
 @dataclass(frozen=True)
 class Lengths:
-    """Examples that have a number and nothing else; or, where they are sent, the size of one that is `like` them."""
+    """A placeholder for `count` examples in a timing-only run, which holds no data.
+
+    Batches have no features, unless data servers send them: they are then meta tensors with the shapes of `like`.
+    """
 
     count: int
     like: Batch | None = None
@@ -111,14 +115,14 @@ class Lengths:
         return self.count
 
     def take(self, index: Tensor, dtype: torch.dtype) -> Batch:
-        """As many examples as `index` [batch] names."""
-        return self._of(len(index), dtype)
+        """Return a placeholder batch with one example for each entry of `index`."""
+        return self._make_batch(len(index), dtype)
 
     def chunks(self, size: int, dtype: torch.dtype) -> Iterator[Batch]:
-        """All of them, at most `size` at a time."""
-        return (self._of(min(size, self.count - at), dtype) for at in range(0, self.count, size))
+        """Yield placeholder batches of at most `size` examples that add up to the length of the dataset."""
+        return (self._make_batch(min(size, self.count - at), dtype) for at in range(0, self.count, size))
 
-    def _of(self, count: int, dtype: torch.dtype) -> Batch:
+    def _make_batch(self, count: int, dtype: torch.dtype) -> Batch:
         if self.like is None:
             return Batch(torch.empty(count, 0, dtype=dtype))
         x, y = self.like.x, self.like.y
@@ -129,12 +133,12 @@ class Lengths:
 
 
 class Timekeeper(Silent):
-    """Notes what one rank's tasks take in virtual time, and shows their course.
+    """The task monitor of a timing-only run, which records each task's virtual time and displays progress.
 
     Args:
-        comm: of all ranks.
-        replica: the ranks that share out this one's network.
-        display: shows the course.
+        comm: Communicator of all training ranks.
+        replica: Communicator of the ranks that share this rank's model replica.
+        display: The progress display.
     """
 
     def __init__(self, comm: Communicator, replica: Communicator, display: Display) -> None:
@@ -142,59 +146,62 @@ class Timekeeper(Silent):
         self._comm, self._replica, self._display, self._began = comm, offstage(replica), display, 0.0
 
     def begin(self, task: str, epochs: int, steps: int, done: int) -> None:
-        """A task begins."""
+        """Start timing a task, and show it in the progress display."""
         self.tasks.append({"task": task, "epochs": 0, "virtual_seconds": 0.0})
         self._began = self._comm.clock()
         self._display.on_task_begin(TaskInfo(task, epochs, steps, done))
 
     def on_step(self, step: Step) -> None:
-        """A step was made."""
+        """Pass a finished training step to the progress display."""
         self._display.on_step(self.tasks[-1]["task"], step)
 
     def stop_signal(self) -> int:
-        """None came. The ranks of a replica agree on that, for which they wait for the slowest of them."""
-        self._meet()
+        """Return 0 (no stop signal) after synchronizing the replica's ranks, as the check in a real run does."""
+        self._sync_replica()
         return 0
 
     def save(self, state: TaskState, comm: Communicator) -> None:
-        """Nothing is written; likewise."""
-        self._meet()
+        """Synchronize the replica's ranks as saving a checkpoint would, but write nothing."""
+        self._sync_replica()
 
     def on_traffic(self, traffic: dict[str, Any]) -> None:
-        """A task has ended."""
+        """Record the traffic statistics of the task that has just ended."""
         self.tasks[-1]["traffic"] = traffic
 
     def on_epoch(self, report: EpochReport) -> None:
-        """An epoch has ended."""
+        """Record the task's epoch count and elapsed virtual time, and show them in the progress display."""
         seconds = self._comm.clock() - self._began
         self.tasks[-1] |= {"epochs": report.epoch + 1, "virtual_seconds": seconds}
         self._display.on_epoch(replace(Epoch.from_report(report, 0.0), error=seconds, quantity="virtual seconds"))
 
-    def _meet(self) -> None:
+    def _sync_replica(self) -> None:
         if self._replica.size > 1:
             self._replica.barrier()
 
 
 def check_timing_only(run: ResolvedRun) -> None:
-    """Raise `UsageError` if the length of a task depends on what it learns."""
+    """Raise `UsageError` if the run's duration depends on computed values, which a timing-only run does not have."""
     if "convergence" in (run.config.training.stop, run.config.finetuning.finetune_stop):
         raise UsageError(
-            f"timing alone cannot know when training converges: use {flag('stop')} epochs, or leave "
-            f"{flag('timing_only')} out."
+            f"A timing-only run computes no loss, so it cannot detect convergence. Use {flag('stop')} epochs, or "
+            f"remove {flag('timing_only')}."
         )
     if run.config.training.patience is not None:
-        raise UsageError(f"timing alone knows no loss: leave out {flag('patience')}, or {flag('timing_only')}.")
+        raise UsageError(
+            f"{flag('patience')} cannot be combined with {flag('timing_only')}, which computes no loss. Remove one of "
+            "them."
+        )
     phases = [phase for phase in (run.training, run.finetuning) if phase]
     if name := next((phase.entry.name for phase in phases if phase.entry.minimises), None):
         raise UsageError(
-            f"timing alone cannot know how long {flag('strategy')} {name} searches along a line: leave out "
+            f"A timing-only run cannot predict the length of the line search of {flag('strategy')} {name}. Remove "
             f"{flag('timing_only')}, or use another strategy."
         )
 
 
 @dataclass(frozen=True)
 class TimingWorkload:
-    """The `Workload` that runs a run's tasks with objectives that only charge their cost."""
+    """The `Workload` of a timing-only run, whose objectives advance the virtual clock without computing."""
 
     run: ResolvedRun
     backend: ClusterBackend
@@ -224,12 +231,12 @@ class TimingWorkload:
 
 
 class TimingPhases(ResolvedPhases):
-    """One rank's tasks in each phase, without the mathematics."""
+    """The training phases of one rank in a timing-only run, which use placeholder data and objectives."""
 
     def __init__(self, workload: TimingWorkload, comm: Communicator, prefetcher: Prefetcher | None) -> None:
         run = workload.run
-        self._replica, team = divided(comm, run.span) if run.span > 1 else (comm.alone(), comm)
-        super().__init__(run, team)
+        self._replica, data_parallel_comm = divided(comm, run.span) if run.span > 1 else (comm.alone(), comm)
+        super().__init__(run, data_parallel_comm)
         self._backend, self._make_rows, self._prefetcher = workload.backend, workload.make_rows, prefetcher
         self.timekeeper = Timekeeper(comm, self._replica, workload.display if comm.rank == 0 else Display())
 
@@ -259,7 +266,7 @@ class TimingPhases(ResolvedPhases):
 class TimingTrainer(Trainer):
     """A `Trainer` on a `ClusterBackend` whose objectives charge their cost without computing anything.
 
-    Its summary has only "tasks", with the name, epochs and virtual seconds of each.
+    Its summary has only the key "tasks", with the name, number of epochs and virtual seconds of each task.
     """
 
     run: ResolvedRun

@@ -1,4 +1,4 @@
-"""The spans of a simulated world in the Trace Event Format, which chrome://tracing and ui.perfetto.dev open.
+"""Export of a simulation's timeline in the Trace Event Format, for chrome://tracing and ui.perfetto.dev.
 
 Sources: "Trace Event Format" (Google); the importers of Catapult's trace viewer and of Perfetto.
 """
@@ -18,23 +18,23 @@ Event = dict[str, Any]
 def trace_events(
     spans: Iterable[Span], size: int, node_of: Callable[[int], int], cluster: str, cut: float = math.inf
 ) -> dict[str, Any]:
-    """The trace of a world of `size` ranks: nodes as processes, ranks as threads, times in microseconds.
+    """Convert timeline spans to a Chrome trace, with nodes as processes, ranks as threads and times in microseconds.
 
     Args:
-        spans: what the ranks did, times in seconds; the events keep their order.
-        size: number of ranks.
-        node_of: the node of a rank.
-        cluster: its name.
-        cut: the time in seconds from which on spans are missing, as `Ledger.cut`; infinite where none are.
+        spans: Activities of the ranks, with times in seconds. The events have the same order.
+        size: Number of ranks.
+        node_of: Function that maps a rank to its node.
+        cluster: Name of the cluster.
+        cut: Time in seconds at which recording stopped, as in `Ledger.cut`. Infinity if the timeline is complete.
     """
     nodes = [node_of(rank) for rank in range(size)]
-    events = _names(nodes) + [_complete(span, nodes[span.rank]) for span in spans]
-    about: dict[str, Any] = {"what": f"virtual time of {size} simulated ranks", "cluster": cluster, "ranks": size}
+    events = _make_metadata_events(nodes) + [_make_span_event(span, nodes[span.rank]) for span in spans]
+    metadata: dict[str, Any] = {"what": f"virtual time of {size} simulated ranks", "cluster": cluster, "ranks": size}
     if cut < math.inf:
-        about["cut"] = f"not all of it: spans from {cut:.9g} s on were not kept"
-        about["cut_seconds"] = cut
-        events.append(_mark("spans from here on were not kept", cut))
-    return {"displayTimeUnit": "ms", "otherData": about, "traceEvents": events}
+        metadata["cut"] = f"truncated: spans after {cut:.9g} s were not recorded"
+        metadata["cut_seconds"] = cut
+        events.append(_make_instant_event("later spans were not recorded", cut))
+    return {"displayTimeUnit": "ms", "otherData": metadata, "traceEvents": events}
 
 
 def write_trace(
@@ -45,12 +45,12 @@ def write_trace(
     cluster: str,
     cut: float = math.inf,
 ) -> None:
-    """Write `trace_events` as JSON, an event a line. Equal input makes equal bytes."""
+    """Write timeline spans to `path` as a Chrome trace in JSON. The output is bitwise reproducible."""
     write_bytes(path, trace_bytes(trace_events(spans, size, node_of, cluster, cut)))
 
 
 def trace_bytes(trace: dict[str, Any]) -> bytes:
-    """The JSON of a trace, its keys in alphabetical order, an event a line."""
+    """Serialize a trace as JSON with sorted keys and one event per line."""
     encode = json.JSONEncoder(ensure_ascii=False, allow_nan=False, sort_keys=True, separators=(",", ":")).encode
     head = encode({key: value for key, value in trace.items() if key != "traceEvents"})
     events = ",\n".join(map(encode, trace["traceEvents"]))
@@ -58,7 +58,7 @@ def trace_bytes(trace: dict[str, Any]) -> bytes:
 
 
 def sums(trace: dict[str, Any]) -> dict[int, dict[str, float]]:
-    """Of every rank, the seconds of each kind that the events of `trace` show."""
+    """Return the total seconds that each rank spent computing, communicating and waiting, according to `trace`."""
     result: dict[int, dict[str, float]] = {}
     for event in trace["traceEvents"]:
         if event["name"] == "thread_name":
@@ -68,9 +68,9 @@ def sums(trace: dict[str, Any]) -> dict[int, dict[str, float]]:
     return result
 
 
-def _names(nodes: Sequence[int]) -> list[Event]:
-    # Older Perfettos give a thread's name to the newest thread of that number, and make one for each new process:
-    # so all processes come first, and theirs are without "tid".
+def _make_metadata_events(nodes: Sequence[int]) -> list[Event]:
+    # Older Perfetto versions assign a thread name to the newest thread with that ID, and create a thread for each new
+    # process. All process events therefore come first and have no "tid".
     events = []
     for node in sorted(set(nodes)):
         events += [
@@ -78,15 +78,15 @@ def _names(nodes: Sequence[int]) -> list[Event]:
             {"ph": "M", "name": "process_sort_index", "pid": node, "args": {"sort_index": node}},
         ]
     for rank, node in enumerate(nodes):
-        who = {"ph": "M", "pid": node, "tid": rank}
+        thread = {"ph": "M", "pid": node, "tid": rank}
         events += [
-            who | {"name": "thread_name", "args": {"name": f"rank {rank}"}},
-            who | {"name": "thread_sort_index", "args": {"sort_index": rank}},
+            thread | {"name": "thread_name", "args": {"name": f"rank {rank}"}},
+            thread | {"name": "thread_sort_index", "args": {"sort_index": rank}},
         ]
     return events
 
 
-def _complete(span: Span, node: int) -> Event:
+def _make_span_event(span: Span, node: int) -> Event:
     begin, end = _picoseconds(span.begin), _picoseconds(span.end)
     return {
         "ph": "X",
@@ -100,7 +100,7 @@ def _complete(span: Span, node: int) -> Event:
     }
 
 
-def _mark(text: str, at: float) -> Event:
+def _make_instant_event(text: str, at: float) -> Event:
     return {"ph": "i", "s": "g", "name": text, "pid": 0, "tid": 0, "ts": _microseconds(_picoseconds(at))}
 
 
@@ -109,8 +109,8 @@ def _picoseconds(seconds: float) -> int:
 
 
 def _microseconds(picoseconds: int) -> float:
-    # Perfetto multiplies by 1000 and cuts off the rest: a nanosecond lost to rounding would make this span overlap
-    # the one before, and older Perfettos drop spans that overlap.
+    # Perfetto multiplies by 1000 and truncates. A nanosecond lost to rounding would make this span overlap the
+    # previous one, and older Perfetto versions drop overlapping spans.
     result = picoseconds / 1e6
     while int(result * 1000) < picoseconds // 1000:
         result = math.nextafter(result, math.inf)

@@ -1,1 +1,1 @@
-"""Measuring a machine: how fast it trains and how fast its ranks talk, as a cluster file."""
+"""Calibration, which measures a machine's computation and communication speeds and writes a cluster file."""

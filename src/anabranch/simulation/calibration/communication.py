@@ -25,35 +25,35 @@ SIZES = (8, 64, 512, 4096, 32_768, 262_144, 2_097_152, 16_777_216)  # bytes
 ADDED = 4_000_000  # bytes
 REPEATS = 50
 
-_SENT = 30_000_000  # bytes of one size in all
+_BYTES_PER_SIZE = 30_000_000  # Approximate total bytes to send for each message size.
 
 Sample = tuple[int, float]
-"""Bytes, and seconds one way."""
+"""A message size in bytes, and its one-way time in seconds."""
 
 
 def ping_pong(comm: Communicator, first: int, second: int, sizes: Sequence[int] = SIZES) -> list[Sample]:
-    """What messages between two ranks take, which both call it."""
+    """Measure the median one-way time of messages of each size between two ranks. Both ranks must call this."""
     samples = []
     for size in sizes:
         x = torch.zeros(size, dtype=torch.uint8)
-        times = [_to_and_fro(comm, x, first, second) for _ in range(repeats(size))]
+        times = [_time_round_trip(comm, x, first, second) for _ in range(repeats(size))]
         samples.append((size, statistics.median(times) / 2))
     return samples
 
 
 def repeats(size: int) -> int:
-    """How often a message of so many bytes is sent."""
-    return max(5, min(REPEATS, _SENT // max(size, 1)))
+    """Return how many times to repeat the timing of a message of `size` bytes."""
+    return max(5, min(REPEATS, _BYTES_PER_SIZE // max(size, 1)))
 
 
 def fit_link(samples: Sequence[Sample]) -> Link:
-    """The latency and bandwidth that explain `samples` best, by relative errors."""
+    """Fit a link's latency and bandwidth to (bytes, seconds) samples, minimizing the relative error."""
     latency, per_byte = fit_terms([(1.0, size) for size, _ in samples], [seconds for _, seconds in samples])
     return Link(latency, 1 / per_byte if per_byte else float("inf"))
 
 
 def add_bandwidth() -> float:
-    """Bytes a second of one vector that this core adds to another."""
+    """Measure the throughput of a vector addition on this core, in bytes of one operand per second."""
     x, y = torch.zeros(ADDED // 4), torch.ones(ADDED // 4)
     times = []
     for _ in range(REPEATS):
@@ -63,7 +63,7 @@ def add_bandwidth() -> float:
     return ADDED / statistics.median(times)
 
 
-def _to_and_fro(comm: Communicator, x: torch.Tensor, first: int, second: int) -> float:
+def _time_round_trip(comm: Communicator, x: torch.Tensor, first: int, second: int) -> float:
     began = comm.clock()
     if comm.rank == first:
         comm.send(x, second)
@@ -76,11 +76,11 @@ def _to_and_fro(comm: Communicator, x: torch.Tensor, first: int, second: int) ->
 
 @dataclass(frozen=True)
 class Places:
-    """Where the ranks lie.
+    """The machines on which the ranks of a calibration run.
 
     Attributes:
-        hosts: the machine of each rank.
-        cores: of the machine with the most, that its ranks may use.
+        hosts: Host name of each rank.
+        cores: Largest number of cores available to the ranks on one machine.
     """
 
     hosts: tuple[str, ...]
@@ -88,49 +88,49 @@ class Places:
 
     @property
     def nodes(self) -> int:
-        """Machines."""
+        """The number of distinct machines."""
         return len(set(self.hosts))
 
     @property
     def most(self) -> int:
-        """Ranks on the fullest machine."""
+        """The largest number of ranks on one machine."""
         return max(Counter(self.hosts).values())
 
     @property
     def inside(self) -> tuple[int, int] | None:
-        """The first two ranks of a machine that has two."""
+        """A pair of ranks on the same machine, or None if every rank has its own."""
         for host, count in Counter(self.hosts).items():
             if count > 1:
-                first, second, *_ = (rank for rank, mine in enumerate(self.hosts) if mine == host)
+                first, second, *_ = (rank for rank, rank_host in enumerate(self.hosts) if rank_host == host)
                 return first, second
         return None
 
     @property
     def between(self) -> tuple[int, int] | None:
-        """The first rank, and the first one on another machine."""
+        """Rank 0 and the first rank on another machine, or None if all ranks share one machine."""
         return next(((0, rank) for rank, host in enumerate(self.hosts) if host != self.hosts[0]), None)
 
 
 def places(comm: Communicator, cores: Sequence[int]) -> Places:
-    """Where all ranks lie; `cores` are the numbers of those that this one may use. Collective."""
+    """Gather the host name and available cores of every rank. `cores` lists this rank's core IDs. Collective."""
     gathered = comm.gather([socket.gethostname(), list(cores)])
-    everybody = json.loads(share_text(comm, json.dumps(gathered)))
+    rank_info = json.loads(share_text(comm, json.dumps(gathered)))
     usable: dict[str, set[int]] = {}
-    for host, mine in everybody:
-        usable.setdefault(host, set()).update(mine)
-    return Places(tuple(host for host, _ in everybody), max(map(len, usable.values())))
+    for host, rank_cores in rank_info:
+        usable.setdefault(host, set()).update(rank_cores)
+    return Places(tuple(host for host, _ in rank_info), max(map(len, usable.values())))
 
 
-COLLECTIVE_SIZES = (4, 256, 4096, 65_536, 524_288, 2_097_152, 16_777_216)  # bytes a rank
-MOST_GATHERED = 64 << 20  # bytes: beyond, an allgather would only fill memories
+COLLECTIVE_SIZES = (4, 256, 4096, 65_536, 524_288, 2_097_152, 16_777_216)  # bytes per rank
+MOST_GATHERED = 64 << 20  # Limit in bytes on the output of a timed allgather, to save memory.
 CALLS = 500
 
 Table = dict[tuple[str, int], float]
-"""Seconds by the operation and its bytes."""
+"""Measured seconds, keyed by the name of the collective and the bytes per rank."""
 
 
 def collectives(comm: Communicator) -> Table:
-    """The median time of each operation for each size, begun together. Collective."""
+    """Measure the median time of a barrier, and of allreduce, broadcast and allgather at each size. Collective."""
     table = {("barrier", 0): operation_seconds(comm, comm.barrier, 0)}
     for size in COLLECTIVE_SIZES:
         x = torch.zeros(size // 4)
@@ -143,7 +143,7 @@ def collectives(comm: Communicator) -> Table:
 
 
 def interface_latency(comm: Communicator) -> float:
-    """The median of the seconds of a call that has nobody to talk to. Collective."""
+    """Measure the median overhead of a communicator call, using an allreduce in a single-rank group. Collective."""
     alone, x = comm.split(comm.rank), torch.zeros(1)
     if alone is None:
         return 0.0
@@ -155,20 +155,20 @@ def interface_latency(comm: Communicator) -> float:
     return statistics.median(times)
 
 
-def tables(found: Mapping[tuple[str, int], float], ranks: int) -> tuple[Measured, ...]:
-    """The same as parts of a cluster."""
-    operations = sorted({operation for operation, _ in found})
-    return tuple(_table(operation, found, ranks) for operation in operations)
+def tables(seconds_by_size: Mapping[tuple[str, int], float], ranks: int) -> tuple[Measured, ...]:
+    """Convert times keyed by (operation, bytes) into one `Measured` table per operation."""
+    operations = sorted({operation for operation, _ in seconds_by_size})
+    return tuple(_make_table(operation, seconds_by_size, ranks) for operation in operations)
 
 
-def _table(operation: str, found: Mapping[tuple[str, int], float], ranks: int) -> Measured:
-    points = sorted((size, seconds) for (name, size), seconds in found.items() if name == operation)
+def _make_table(operation: str, seconds_by_size: Mapping[tuple[str, int], float], ranks: int) -> Measured:
+    points = sorted((size, seconds) for (name, size), seconds in seconds_by_size.items() if name == operation)
     sizes, times = zip(*points, strict=True)
     return Measured(operation, ranks, sizes, times)
 
 
 def operation_seconds(comm: Communicator, operation: Callable[[], None], size: int) -> float:
-    """The median over the repetitions of the slowest rank's time."""
+    """Time a collective repeatedly, and return the median of the slowest rank's seconds. Collective."""
     operation()
     times = torch.zeros(repeats(size), dtype=torch.float64)
     for number in range(len(times)):
@@ -180,26 +180,24 @@ def operation_seconds(comm: Communicator, operation: Callable[[], None], size: i
     return float(times.median())
 
 
-# What ranks that train at the same time cost each other, and what an allreduce adds to a step between real steps.
-#
-# Three times of the same step, one after the other, so that all see the machine in the same state:
-#
-#     alone       rank 0 computes, the others sleep
-#     together    all compute, none waits for another
-#     lockstep    all compute, and add their gradients up at every step
-#
-# together / alone is the slowdown; lockstep - together is what an allreduce costs: its own time after the caches were
-# used for something else, and waiting for whoever comes last. With more ranks than cores that is much more than an
-# allreduce on its own takes, for those who wait keep the cores from those who compute.
-
-
 BATCH = 50
 MOST_STEPS = 300
 
 
 @dataclass(frozen=True)
 class Contention:
-    """Seconds of a step with a gradient of so many bytes, alone and together (means over all ranks) and in lockstep."""
+    """The time of a training step with and without other busy ranks, and with a gradient allreduce.
+
+    `lockstep - together` is the cost of an allreduce during training, which includes cold caches and waiting for the
+    slowest rank. With more ranks than cores it far exceeds the time of an isolated allreduce, because waiting ranks
+    take the cores from ranks that still compute.
+
+    Attributes:
+        gradient_bytes: Size of the gradient.
+        alone: Seconds per step of rank 0 while the other ranks sleep.
+        together: Mean seconds per step while all ranks compute independently.
+        lockstep: Mean seconds per step while all ranks compute and average their gradients in every step.
+    """
 
     gradient_bytes: int
     alone: float
@@ -208,20 +206,24 @@ class Contention:
 
     @property
     def slowdown(self) -> float:
-        """By which factor ranks that compute together are slower."""
+        """The factor by which a step takes longer when all ranks compute at the same time."""
         return self.together / self.alone
 
     @property
     def allreduce(self) -> float:
-        """Seconds that the allreduce adds; noise may make them negative."""
+        """The seconds that the allreduce adds to a step. Measurement noise can make this negative."""
         return self.lockstep - self.together
 
 
 def contention(comm: Communicator, shape: Shape, precision: Precision, seconds: float) -> Contention:
-    """The three times, each measured for so many seconds. Collective; the same on every rank."""
-    case, own = Case(shape, BATCH, precision, fused=False), Alone(comm)
-    alone = while_others_rest(comm, [0], lambda: seconds_per_step(case, own, seconds=seconds))
-    together = seconds_per_step(case, own, seconds=seconds, meet=comm.barrier)
+    """Time a training step on one rank alone, on all ranks at once, and with an allreduce, for `seconds` each.
+
+    The three timings run back to back so that they see the machine in the same state. Collective; all ranks return
+    the same result.
+    """
+    case, single_rank = Case(shape, BATCH, precision, fused=False), Alone(comm)
+    alone = while_others_rest(comm, [0], lambda: seconds_per_step(case, single_rank, seconds=seconds))
+    together = seconds_per_step(case, single_rank, seconds=seconds, meet=comm.barrier)
     times = torch.tensor([alone or 0.0, together / comm.size], dtype=torch.float64)
     comm.allreduce(times)
     steps = max(LEAST, min(MOST_STEPS, int(seconds / float(times[1]))))
@@ -232,39 +234,39 @@ def contention(comm: Communicator, shape: Shape, precision: Precision, seconds: 
 
 T = TypeVar("T")
 
-TAG = 77  # of the messages that wake others up
-PATIENCE = 3600.0  # seconds that a rank rests at most
+TAG = 77  # Tag of the messages that wake up sleeping ranks.
+PATIENCE = 3600.0  # Maximum seconds that a rank sleeps.
 
 
 class Alone(Counting):
-    """A group of this rank alone. Its means are divided by 1, as MPI's are: that is part of a step."""
+    """A communicator that contains only this rank, for timing training steps without communication."""
 
     def __init__(self, comm: Communicator) -> None:
         super().__init__(comm)
         self.rank, self.size = 0, 1
 
     def allreduce(self, x: Tensor, op: Op = "sum") -> None:
-        """The reduction over one rank is there already."""
+        """Leave `x` unchanged, but divide a mean by 1 as the MPI backend does, because that time is part of a step."""
         if op == "mean":
             divide(x, 1)
 
     def broadcast(self, x: Tensor, root: int) -> None:
-        """There is nobody to tell."""
+        """Do nothing, because the group has no other ranks."""
 
 
 def while_others_rest(comm: Communicator, workers: Sequence[int], work: Callable[[], T]) -> T | None:
-    """What `work` returns on the ranks `workers`; None on the others, which rest until the first worker is done.
+    """Call `work` on the ranks in `workers` while the other ranks sleep. Return its result, or None on a sleeping rank.
 
-    They poll for its message with naps between: one that waits in a barrier would spin, and take the worker's core.
-    Collective.
+    The other ranks poll for a wake-up message from the first worker and sleep in between. A barrier would busy-wait
+    and take a core from the workers. Collective.
     """
-    word, first = torch.zeros(1), workers[0]
+    wake_up, first = torch.zeros(1), workers[0]
     if comm.rank not in workers:
-        comm.recv(word, first, TAG, PATIENCE)
+        comm.recv(wake_up, first, TAG, PATIENCE)
         return None
     result = work()
     if comm.rank == first:
         for rank in range(comm.size):
             if rank not in workers:
-                comm.send(word, rank, TAG)
+                comm.send(wake_up, rank, TAG)
     return result

@@ -32,19 +32,16 @@ from anabranch.training.callbacks.recorder import WAITING, Recorder
 from anabranch.training.roofline import Products, back_propagation, contrastive_divergence
 from anabranch.types import Step
 
-# Which training steps are timed: networks, batch sizes, and the two ways in which weights are updated.
-
-
-LONGEST = 2_000_000_000  # FLOP of a step; beyond, its time is that of its products and takes long to measure
+LONGEST = 2_000_000_000  # Maximum FLOPs of a timed step. Larger steps are slow to measure and dominated by matmuls.
 
 
 @dataclass(frozen=True)
 class Shape:
-    """A network and how it is trained.
+    """A network to benchmark during calibration, defined by its objective and layer sizes.
 
     Attributes:
-        kind: of the objective.
-        sizes: of its layers, the input first; an RBM has two.
+        kind: Kind of objective.
+        sizes: Layer sizes, starting with the input. An RBM has two.
     """
 
     kind: LoadKind
@@ -52,7 +49,7 @@ class Shape:
 
     @property
     def products(self) -> Products:
-        """Of one training step."""
+        """The matmuls of one training step."""
         if self.kind == "contrastive":
             visible, hidden = self.sizes
             return contrastive_divergence(visible, hidden, 1)
@@ -60,20 +57,20 @@ class Shape:
 
     @property
     def load(self) -> Load:
-        """What one training step asks of a core."""
+        """The amount of computation in one training step."""
         return load_of(self.products, self.kind)
 
 
 @dataclass(frozen=True)
 class Case:
-    """Training steps to time.
+    """One configuration of a training step to time during calibration.
 
     Attributes:
-        shape: of the network.
-        batch: examples of a step.
-        precision: of the arithmetic.
-        fused: whether the objective updates the weights itself, as under averaging; else a rule does, as under
-            allreduce.
+        shape: The network and its objective.
+        batch: Number of examples per step.
+        precision: Precision of the computation.
+        fused: Whether the objective updates the weights itself, as with the averaging strategy. Otherwise a separate
+            optimizer step does, as with allreduce.
     """
 
     shape: Shape
@@ -84,13 +81,13 @@ class Case:
 
 @dataclass(frozen=True)
 class Grid:
-    """The steps that computing is fitted to.
+    """The networks and batch sizes whose step times are measured to fit the computation cost model.
 
     Attributes:
-        shapes: the networks.
-        batches: the batch sizes.
-        rounds: how often each is timed, with all others between.
-        seconds: of each timing.
+        shapes: Networks to time.
+        batches: Batch sizes to time.
+        rounds: Number of passes over all combinations.
+        seconds: Duration of each timing.
     """
 
     shapes: tuple[Shape, ...]
@@ -99,7 +96,7 @@ class Grid:
     seconds: float
 
     def cases(self, precision: Precision) -> list[Case]:
-        """All combinations whose steps are not too long."""
+        """Return all combinations of network, batch size and fused or separate update, except very large steps."""
         return [
             Case(shape, batch, precision, fused)
             for shape, batch, fused in itertools.product(self.shapes, self.batches, (True, False))
@@ -136,21 +133,21 @@ GRADIENTS = tuple(
     Shape("contrastive", sizes)
     for sizes in ((64, 32), (128, 64), (300, 100), (500, 250), (784, 400), (1000, 1000), (2000, 2000))
 )
-"""Networks whose gradients are 9 kB to 16 MB long: the allreduce is measured between their steps."""
+"""Networks with gradients of 9 kB to 16 MB, for measuring the allreduce during training."""
 
 
-WARM = 3  # steps that do not count: memory is taken, kernels are looked up
-LEAST = 3  # steps that count
-EPOCH = 500  # steps of an epoch, whose end is part of them
-POOL_BYTES = 32 << 20  # of synthetic data: more than a core's own cache, so that a batch is gathered from afar
+WARM = 3  # Untimed warm-up steps, in which memory is allocated and kernels are selected.
+LEAST = 3  # Minimum number of timed steps.
+EPOCH = 500  # Steps per epoch. The time of the end of an epoch is included in the mean.
+POOL_BYTES = 32 << 20  # The synthetic data exceeds a core's cache, so that loading a batch takes a realistic time.
 MOST_EXAMPLES = 60_000
 CLASSES = 10
 
 _RULE = Rule(learning_rate=1e-4, momentum=0.5)
 
 
-def _nobody() -> None:
-    """There is nobody to wait for."""
+def _no_barrier() -> None:
+    """Do nothing. This is the default barrier for a rank that measures alone."""
 
 
 def seconds_per_step(
@@ -159,66 +156,66 @@ def seconds_per_step(
     *,
     seconds: float = math.inf,
     steps: int | None = None,
-    meet: Callable[[], None] = _nobody,
+    meet: Callable[[], None] = _no_barrier,
 ) -> float:
-    """The mean time of a step, until so many seconds or steps have passed.
+    """Measure the mean time of a training step, running until `seconds` have passed or `steps` steps are done.
 
     Args:
-        case: the step.
-        comm: whose ranks must all make as many steps.
-        seconds: of measuring.
-        steps: that are measured.
-        meet: called when all is ready, to begin together with others.
+        case: The training step to time.
+        comm: Communicator for the strategy. All its ranks must take the same number of steps.
+        seconds: Duration of the measurement.
+        steps: Number of steps to time.
+        meet: Called after the warm-up, so that several ranks can start timing together.
     """
     strategy = Averaging(_RULE) if case.fused else Allreduce(_RULE)
     task = Task(objective(case.shape, case.precision), shard(case, comm), FixedEpochs(MOST_EXAMPLES))
     began = now = perf_counter()
-    made = 0
+    timed_steps = 0
     for step in strategy.run(task, comm):
         now = perf_counter()
-        made = step.index + 1 - WARM
-        if made <= 0:
-            if made == 0:
+        timed_steps = step.index + 1 - WARM
+        if timed_steps <= 0:
+            if timed_steps == 0:
                 meet()
             began = perf_counter()
-        elif (made >= LEAST and now - began >= seconds) or made == steps:
+        elif (timed_steps >= LEAST and now - began >= seconds) or timed_steps == steps:
             break
-    return (now - began) / made
+    return (now - began) / timed_steps
 
 
 def objective(shape: Shape, precision: Precision) -> Objective:
-    """A new network of `shape` and what trains it."""
-    chance, dtype = torch.Generator().manual_seed(0), weight_dtype(precision)
+    """Create a randomly initialized network of the given `shape`, and return its training objective."""
+    generator, dtype = torch.Generator().manual_seed(0), weight_dtype(precision)
     if shape.kind == "contrastive":
         visible, hidden = shape.sizes
-        return ContrastiveDivergence(RBM(visible, hidden, generator=chance, dtype=dtype), precision=precision)
+        return ContrastiveDivergence(RBM(visible, hidden, generator=generator, dtype=dtype), precision=precision)
     if shape.kind == "backprop":
-        network = mlp(shape.sizes, activation="sigmoid", generator=chance, dtype=dtype)
+        network = mlp(shape.sizes, activation="sigmoid", generator=generator, dtype=dtype)
         return SigmoidBackPropagation(network, precision=precision)
-    return BackPropagation(mlp(shape.sizes, generator=chance, dtype=dtype), precision=precision)
+    return BackPropagation(mlp(shape.sizes, generator=generator, dtype=dtype), precision=precision)
 
 
 def shard(case: Case, comm: Communicator) -> Shard:
-    """Synthetic examples for some hundred steps."""
+    """Create a shard of synthetic training data with up to `EPOCH` batches for `case`."""
     source = examples(case.shape.sizes[0])
     count = min(case.batch * EPOCH, len(source) // case.batch * case.batch)
     members = torch.randperm(len(source), generator=torch.Generator().manual_seed(comm.rank))[:count]
-    kept = pattern_dtype if case.shape.kind == "contrastive" else weight_dtype
-    return Shard(source, members, count * comm.size, comm.rank, comm.size, case.batch, 0, kept(case.precision))
+    get_dtype = pattern_dtype if case.shape.kind == "contrastive" else weight_dtype
+    return Shard(source, members, count * comm.size, comm.rank, comm.size, case.batch, 0, get_dtype(case.precision))
 
 
 @lru_cache(maxsize=16)
 def examples(width: int) -> Examples:
-    """Random bytes [n, width] and labels, like images."""
+    """Create labeled examples of `width` random bytes each, which stand in for images."""
     n = min(MOST_EXAMPLES, POOL_BYTES // width)
-    chance = torch.Generator().manual_seed(width)
-    pixels: Tensor = torch.randint(256, (n, width), dtype=torch.uint8, generator=chance)
-    labels = torch.randint(CLASSES, (n,), generator=chance)
+    generator = torch.Generator().manual_seed(width)
+    pixels: Tensor = torch.randint(256, (n, width), dtype=torch.uint8, generator=generator)
+    labels = torch.randint(CLASSES, (n,), generator=generator)
     return Examples(pixels, labels, torch.tensor(1 / 255, dtype=torch.float64))
 
 
 def recording_seconds() -> float:
-    """What a line of a run's record takes, which `seconds_per_step` does not write."""
+    """Measure the time to write one step to a run's log, which `measure_step_seconds` does not include."""
     with tempfile.TemporaryDirectory(prefix="anabranch-") as folder:
         recorder = Recorder(Path(folder) / "steps.jsonl")
         began = perf_counter()
@@ -227,44 +224,48 @@ def recording_seconds() -> float:
         return (perf_counter() - began) / (2 * WAITING)
 
 
-SHAPES = ((1, 28, 28), (3, 32, 32), (1, 64, 64), (3, 64, 64))  # of pictures: channels, height, width
+SHAPES = ((1, 28, 28), (3, 32, 32), (1, 64, 64), (3, 64, 64))  # image shapes: channels, height, width
 BATCHES = (10, 100)
 MOVED, DEFORMED = Augmentation.parse("digits"), Augmentation.parse("digits,elastic=34")
 
 AugmentationCase = tuple[tuple[int, int, int], int, bool]
-"""The shape of the pictures, how many a minibatch has, and whether they are deformed."""
+"""The image shape, the batch size, and whether an elastic deformation is applied."""
 
 
 def augmentation_speed(rounds: int, seconds: float) -> AugmentationSpeed:
-    """That of this core, from so many rounds over all cases, each timed for so many `seconds`."""
+    """Measure this core's image augmentation speed in `rounds` passes over all cases, timing each for `seconds`."""
     times: dict[AugmentationCase, list[float]] = defaultdict(list)
     for _ in range(rounds):
         for shape, batch in product(SHAPES, BATCHES):
-            read = _seconds(shape, batch, None, seconds)  # which training steps count as theirs
+            load_seconds = _time_batch_loading(
+                shape, batch, None, seconds
+            )  # The cost of a training step already includes loading.
             for ranges in (MOVED, DEFORMED):
-                times[shape, batch, ranges is DEFORMED].append(_seconds(shape, batch, ranges, seconds) - read)
-    # Nothing that was disturbed so much that it took no time at all can be fitted.
-    known = {case: found for case, mine in times.items() if (found := statistics.median(mine)) > 0}
+                times[shape, batch, ranges is DEFORMED].append(
+                    _time_batch_loading(shape, batch, ranges, seconds) - load_seconds
+                )
+    # Noise can make a difference zero or negative, and such a time has no relative error to fit.
+    medians = {case: median for case, samples in times.items() if (median := statistics.median(samples)) > 0}
     terms = [
-        (1.0, batch * shape[1] * shape[2], elastic * batch * shape[1] * shape[2]) for shape, batch, elastic in known
+        (1.0, batch * shape[1] * shape[2], elastic * batch * shape[1] * shape[2]) for shape, batch, elastic in medians
     ]
-    once, moved, deformed = fit_terms(terms, list(known.values()))
-    return AugmentationSpeed(_speed(moved), _speed(deformed), once)
+    batch_overhead, moved, deformed = fit_terms(terms, list(medians.values()))
+    return AugmentationSpeed(_invert_cost(moved), _invert_cost(deformed), batch_overhead)
 
 
-def _seconds(shape: tuple[int, int, int], batch: int, ranges: Augmentation | None, seconds: float) -> float:
-    """The mean time in which a minibatch is read, and changed within `ranges`."""
+def _time_batch_loading(shape: tuple[int, int, int], batch: int, ranges: Augmentation | None, seconds: float) -> float:
+    """Measure the mean time to load a minibatch and augment it with `ranges`, or only to load it if that is None."""
     source = examples(math.prod(shape))
     rows = source if ranges is None else Augmented(source, ranges, shape, seed=0, epoch=0)
     order = torch.randperm(len(source), generator=torch.Generator().manual_seed(0))
     batches = cycle(torch.split(order[: len(order) // batch * batch], batch))
     rows.take(next(batches))
-    began, made = perf_counter(), 0
-    while (spent := perf_counter() - began) < seconds or not made:
+    began, count = perf_counter(), 0
+    while (spent := perf_counter() - began) < seconds or not count:
         rows.take(next(batches))
-        made += 1
-    return spent / made
+        count += 1
+    return spent / count
 
 
-def _speed(cost: float) -> float:
+def _invert_cost(cost: float) -> float:
     return 1 / cost if cost else math.inf

@@ -1,4 +1,4 @@
-"""Speeds that explain measured steps: a sum of non-negative terms, fitted to relative errors."""
+"""Fitting of the computation cost model to measured step times, by non-negative regression on relative errors."""
 
 import math
 import statistics
@@ -11,14 +11,14 @@ import numpy as np
 from anabranch.objectives import Precision
 from anabranch.simulation.cluster import Load, Speed, step_seconds
 
-PASSES = 10  # of reweighting
-SMALL = 0.01  # a relative error that counts as none
-DUST = 1e-9  # a part of the seconds that is nothing but rounding
+PASSES = 10  # Number of iterations of reweighted least squares.
+SMALL = 0.01  # Relative errors are clipped to at least this value when computing the weights.
+DUST = 1e-9  # A term with a smaller share of the time is rounding noise.
 
 
 @dataclass(frozen=True)
 class Row:
-    """A measured step: the mean `seconds` that it takes a core that is alone."""
+    """The measured mean time of one kind of training step on an otherwise idle core."""
 
     load: Load
     batch: int
@@ -29,12 +29,12 @@ class Row:
 
 @dataclass(frozen=True)
 class FittedSpeed:
-    """Speeds, and how well they explain the steps that they were fitted to.
+    """Fitted compute speeds, and their relative errors on the measured training steps.
 
     Attributes:
-        speeds: one for each kind of objective in each precision.
-        median_error: of the absolute relative errors of all rows.
-        worst_error: the largest of them.
+        speeds: One entry for each combination of objective kind and precision.
+        median_error: Median absolute relative error over all measurements.
+        worst_error: Largest absolute relative error.
     """
 
     speeds: tuple[Speed, ...]
@@ -43,7 +43,7 @@ class FittedSpeed:
 
 
 def fit(rows: Sequence[Row]) -> FittedSpeed:
-    """A speed for each kind and precision among `rows`, and the errors of them all."""
+    """Fit a `Speed` for each objective kind and precision in the measurements `rows`, and compute the fit's errors."""
     groups = list(dict.fromkeys((row.load.kind, row.precision) for row in rows))
     speeds = tuple(fit_speed([row for row in rows if (row.load.kind, row.precision) == group]) for group in groups)
     errors = [
@@ -53,26 +53,28 @@ def fit(rows: Sequence[Row]) -> FittedSpeed:
 
 
 def fit_speed(rows: Sequence[Row]) -> Speed:
-    """The speed of one kind of objective in one precision."""
-    once, each, active, held, update, apart = fit_terms([_terms(row) for row in rows], [row.seconds for row in rows])
+    """Fit a `Speed` to measured steps that all have the same objective kind and precision."""
+    step_overhead, per_flop, per_activation, per_parameter, update_overhead, per_update = fit_terms(
+        [_get_cost_terms(row) for row in rows], [row.seconds for row in rows]
+    )
     return Speed(
-        flop_per_second=_speed(each),
+        flop_per_second=_invert_cost(per_flop),
         precision=rows[0].precision,
         kind=rows[0].load.kind,
-        activities_per_second=_speed(active),
-        parameters_per_second=_speed(held),
-        updates_per_second=_speed(apart),
-        step_seconds=once,
-        update_seconds=update,
+        activities_per_second=_invert_cost(per_activation),
+        parameters_per_second=_invert_cost(per_parameter),
+        updates_per_second=_invert_cost(per_update),
+        step_seconds=step_overhead,
+        update_seconds=update_overhead,
     )
 
 
 def fit_terms(terms: Sequence[Sequence[float]], seconds: Sequence[float]) -> list[float]:
-    """The non-negative cost of each term, by relative errors: `terms` [n, k] times the costs [k] give `seconds` [n].
+    """Fit non-negative costs [k] so that `terms` [n, k] times the costs approximates `seconds` [n] in relative error.
 
-    Reweighted some times towards the least sum of absolute errors, of which a few disturbed measurements say little.
+    Iterative reweighting approximates least absolute deviations, which makes the fit robust to a few outliers.
     """
-    from scipy.optimize import nnls  # it takes half a second, for which those who only measure have no use
+    from scipy.optimize import nnls  # The import takes half a second, and ranks that only measure do not need it.
 
     relative = np.asarray(terms, dtype=float) / np.asarray(seconds, dtype=float)[:, None]
     scale = np.maximum(relative.max(axis=0), np.finfo(float).tiny)
@@ -82,14 +84,14 @@ def fit_terms(terms: Sequence[Sequence[float]], seconds: Sequence[float]) -> lis
         costs = nnls(matrix * weights[:, None], weights)[0]
         weights = 1 / np.sqrt(np.maximum(np.abs(matrix @ costs - 1), SMALL))
     costs[costs < DUST] = 0
-    found: Any = costs / scale
-    return [float(cost) for cost in found]
+    unscaled: Any = costs / scale
+    return [float(cost) for cost in unscaled]
 
 
-def _terms(row: Row) -> tuple[float, ...]:
-    load, apart = row.load, 0.0 if row.fused else 1.0
-    return 1.0, row.batch * load.flop, row.batch * load.activities, load.parameters, apart, apart * load.parameters
+def _get_cost_terms(row: Row) -> tuple[float, ...]:
+    load, unfused = row.load, 0.0 if row.fused else 1.0
+    return 1.0, row.batch * load.flop, row.batch * load.activities, load.parameters, unfused, unfused * load.parameters
 
 
-def _speed(cost: float) -> float:
+def _invert_cost(cost: float) -> float:
     return 1 / cost if cost else math.inf

@@ -48,17 +48,18 @@ K = TypeVar("K")
 
 @dataclass(frozen=True)
 class Measurements:
-    """What one number of ranks has measured.
+    """The communication and contention measurements of a calibration with one number of ranks.
 
     Attributes:
-        ranks: how many.
-        nodes: on how many machines.
-        most: ranks on the fullest of them.
-        cores: of the machine with the most that these ranks may use.
-        slowdown: of `most` ranks that compute at the same time.
-        interface_latency: seconds of a call of the communicator.
-        inside: the link between two ranks of a node, if any share one.
-        between: the link between two nodes, if there are two.
+        ranks: Number of ranks.
+        nodes: Number of machines on which the ranks ran.
+        most: Largest number of ranks on one machine.
+        cores: Largest number of cores available to the ranks on one machine.
+        slowdown: Factor by which a step takes longer when `most` ranks compute at the same time.
+        interface_latency: Overhead of a communicator call in seconds.
+        inside: Link between two ranks on the same node, or None if no node has two ranks.
+        between: Link between two nodes, or None if there is only one.
+        measured: Times of collectives. They are measured only if all ranks are on one node.
         measured: collective operations, if all ranks lie on one node.
     """
 
@@ -73,87 +74,89 @@ class Measurements:
     measured: tuple[Measured, ...] = ()
 
     def write(self, path: Path) -> None:
-        """Write them as JSON."""
+        """Write the measurements to `path` as JSON."""
         write_json(path, dump_dataclass(self))
 
     @classmethod
     def read(cls, path: Path) -> "Measurements":
-        """Read what `write` wrote.
-
-        Raises:
-            AnabranchError: the file is not there, though those who were to write it ended well.
-        """
+        """Read measurements from the JSON file `path`. Raise `AnabranchError` if the ranks did not write it."""
         try:
             return load_dataclass(cls, json.loads(path.read_text(encoding="utf-8")), str(path))
         except OSError as error:
-            raise AnabranchError(f"the ranks have left no measurements in {path}: {error.strerror}.") from error
+            raise AnabranchError(
+                f"Cannot read the calibration results that the ranks should have written to {path}: {error.strerror}."
+            ) from error
 
 
 def summed_up(
-    where: Places,
+    hosts_info: Places,
     latency: float,
     inside: Sequence[Sequence[Sample]],
     between: Sequence[Sequence[Sample]],
-    collected: Sequence[Table],
-    contended: Sequence[Contention],
+    collective_times: Sequence[Table],
+    contentions: Sequence[Contention],
 ) -> Measurements:
-    """Measurements from the rounds of each measurement.
+    """Combine the repeated rounds of link, collective and contention timings into one `Measurements`.
 
-    Links and collective operations are means over the rounds: where a machine is sometimes faster and sometimes slower,
-    an epoch sees both.
+    Links and collectives use the mean over the rounds, because an epoch sees both the fast and the slow periods of a
+    machine whose speed varies.
     """
-    ranks, ratios = len(where.hosts), [each.slowdown for each in contended]
+    ranks, ratios = len(hosts_info.hosts), [each.slowdown for each in contentions]
     return Measurements(
         ranks=ranks,
-        nodes=where.nodes,
-        most=where.most,
-        cores=where.cores,
+        nodes=hosts_info.nodes,
+        most=hosts_info.most,
+        cores=hosts_info.cores,
         slowdown=statistics.median(ratios) if ratios else 1.0,
         interface_latency=latency,
         inside=fit_link(averaged(inside)) if inside else None,
         between=fit_link(averaged(between)) if between else None,
-        measured=measured(collected, contended, ranks) if collected else (),
+        measured=measured(collective_times, contentions, ranks) if collective_times else (),
     )
 
 
 def averaged(rounds: Iterable[Iterable[tuple[K, float]]]) -> list[tuple[K, float]]:
-    """The mean over the rounds of the seconds of each thing measured."""
+    """Return the mean seconds for each key, given (key, seconds) pairs from several rounds of measurements."""
     times: dict[K, list[float]] = {}
     for points in rounds:
-        for what, seconds in points:
-            times.setdefault(what, []).append(seconds)
-    return [(what, statistics.fmean(mine)) for what, mine in times.items()]
+        for key, seconds in points:
+            times.setdefault(key, []).append(seconds)
+    return [(key, statistics.fmean(samples)) for key, samples in times.items()]
 
 
-def measured(collected: Sequence[Table], contended: Sequence[Contention], ranks: int) -> tuple[Measured, ...]:
-    """The tables of all operations.
+def measured(collective_times: Sequence[Table], contentions: Sequence[Contention], ranks: int) -> tuple[Measured, ...]:
+    """Build the timing table of each collective from several rounds of measurements.
 
-    An allreduce as large as a network's gradient takes what it adds to training steps, but at least as long as one
-    without any.
+    For sizes in the range of the measured gradients, the time of an allreduce is the time that it adds to a training
+    step, but at least its time in isolation.
     """
-    plain = dict(averaged(table.items() for table in collected))
-    added = averaged([(each.gradient_bytes, each.allreduce)] for each in contended)
+    isolated = dict(averaged(table.items() for table in collective_times))
+    added = averaged([(each.gradient_bytes, each.allreduce)] for each in contentions)
     if not added:
-        return tables(plain, ranks)
-    bare = next(table for table in tables(plain, ranks) if table.operation == "allreduce")
-    least = min(size for size, _ in added)
-    kept = {(name, size): seconds for (name, size), seconds in plain.items() if name != "allreduce" or size < least}
-    among = {("allreduce", size): max(seconds, interpolate(bare, size)) for size, seconds in added}
-    return tables(kept | among, ranks)
+        return tables(isolated, ranks)
+    isolated_allreduce = next(table for table in tables(isolated, ranks) if table.operation == "allreduce")
+    smallest = min(size for size, _ in added)
+    unchanged = {
+        (name, size): seconds for (name, size), seconds in isolated.items() if name != "allreduce" or size < smallest
+    }
+    during_training = {
+        ("allreduce", size): max(seconds, interpolate(isolated_allreduce, size)) for size, seconds in added
+    }
+    return tables(unchanged | during_training, ranks)
 
 
-WORD_SECONDS = 5.0  # between two words about the course
+PROGRESS_SECONDS = 5.0  # Seconds between two progress messages.
 
 
 @dataclass(frozen=True)
 class Thoroughness:
-    """How long measurements take.
+    """The settings that trade the accuracy of a calibration against its duration.
 
     Attributes:
-        grid: of training steps.
-        gradients: networks between whose steps the allreduce is measured.
-        rounds: over all that ranks do together, for the machine changes with time.
-        seconds: of one measurement among them.
+        grid: Training steps to time.
+        gradients: Networks whose gradient allreduce is measured during training.
+        rounds: Number of repetitions of all multi-rank measurements, because a machine's speed varies over time.
+        seconds: Duration of each contention measurement.
     """
 
     grid: Grid
@@ -166,55 +169,52 @@ THOROUGH = Thoroughness(FULL, GRADIENTS, rounds=4, seconds=0.1)
 COARSE = Thoroughness(QUICK, GRADIENTS[1::2], rounds=2, seconds=0.03)
 
 
-def computing(how: Thoroughness, precisions: Sequence[Precision], comm: Communicator) -> list[Row]:
-    """The time of each training step of the grid, by this rank alone: the median over the rounds."""
-    cases = [case for precision in precisions for case in how.grid.cases(precision)]
+def computing(settings: Thoroughness, precisions: Sequence[Precision], comm: Communicator) -> list[Row]:
+    """Time each training step of the calibration grid on this rank alone, and return the medians over the rounds."""
+    cases = [case for precision in precisions for case in settings.grid.cases(precision)]
     times: list[list[float]] = [[] for _ in cases]
-    own, recording = Alone(comm), recording_seconds()
-    all_of_them, next_word = len(cases) * how.grid.rounds, monotonic()
-    for turn in range(how.grid.rounds):
+    single_rank, recording = Alone(comm), recording_seconds()
+    total, next_log_time = len(cases) * settings.grid.rounds, monotonic()
+    for round_index in range(settings.grid.rounds):
         for number, case in enumerate(cases):
-            if monotonic() >= next_word:
-                logger.info(f"computing: training step {turn * len(cases) + number + 1} of {all_of_them}")
-                next_word = monotonic() + WORD_SECONDS
-            times[number].append(seconds_per_step(case, own, seconds=how.grid.seconds))
+            if monotonic() >= next_log_time:
+                logger.info(f"timing training steps: {round_index * len(cases) + number + 1} of {total}")
+                next_log_time = monotonic() + PROGRESS_SECONDS
+            times[number].append(seconds_per_step(case, single_rank, seconds=settings.grid.seconds))
     return [
-        Row(case.shape.load, case.batch, case.precision, case.fused, statistics.median(mine) + recording)
-        for case, mine in zip(cases, times, strict=True)
+        Row(case.shape.load, case.batch, case.precision, case.fused, statistics.median(samples) + recording)
+        for case, samples in zip(cases, times, strict=True)
     ]
 
 
-def talking(how: Thoroughness, precision: Precision, comm: Communicator) -> Measurements | None:
-    """What it takes these ranks to talk, and to compute at the same time; at rank 0, None elsewhere. Collective.
+def talking(settings: Thoroughness, precision: Precision, comm: Communicator) -> Measurements | None:
+    """Measure the links, collectives and compute contention between the ranks of `comm`.
 
-    Args:
-        how: thoroughly this is to be measured.
-        precision: of the training steps.
-        comm: the ranks.
+    Collective. Rank 0 returns the measurements, and the other ranks return None.
     """
-    where, latency = places(comm, get_affinity()), interface_latency(comm)
+    hosts_info, latency = places(comm, get_affinity()), interface_latency(comm)
     inside: list[list[Sample]] = []
     between: list[list[Sample]] = []
-    collected: list[Table] = []
-    contended: list[Contention] = []
-    for turn in range(how.rounds):
+    collective_times: list[Table] = []
+    contentions: list[Contention] = []
+    for round_index in range(settings.rounds):
         if comm.rank == 0:
-            logger.info(f"{comm.size} ranks: round {turn + 1} of {how.rounds}")
-        inside += _samples(comm, where.inside)
-        between += _samples(comm, where.between)
-        if where.nodes == 1:
-            collected.append(collectives(comm))
-        if where.most > 1:
-            contended += [contention(comm, shape, precision, how.seconds) for shape in how.gradients]
+            logger.info(f"{comm.size} ranks: round {round_index + 1} of {settings.rounds}")
+        inside += _sample_link(comm, hosts_info.inside)
+        between += _sample_link(comm, hosts_info.between)
+        if hosts_info.nodes == 1:
+            collective_times.append(collectives(comm))
+        if hosts_info.most > 1:
+            contentions += [contention(comm, shape, precision, settings.seconds) for shape in settings.gradients]
     if comm.rank != 0:
         return None
-    return summed_up(where, latency, inside, between, collected, contended)
+    return summed_up(hosts_info, latency, inside, between, collective_times, contentions)
 
 
-def _samples(comm: Communicator, pair: tuple[int, int] | None) -> list[list[Sample]]:
-    """One round of messages between a pair, at rank 0; nothing without one."""
+def _sample_link(comm: Communicator, pair: tuple[int, int] | None) -> list[list[Sample]]:
+    """Run one ping-pong round between two ranks. Return [samples] on rank 0, and [] elsewhere or if `pair` is None."""
     if pair is None:
         return []
-    mine = while_others_rest(comm, pair, lambda: ping_pong(comm, *pair))
-    everybodys = comm.gather(json.dumps(mine)) or []
-    return [json.loads(str(everybodys[pair[0]]))] if everybodys else []
+    local_samples = while_others_rest(comm, pair, lambda: ping_pong(comm, *pair))
+    gathered = comm.gather(json.dumps(local_samples)) or []
+    return [json.loads(str(gathered[pair[0]]))] if gathered else []

@@ -23,25 +23,27 @@ from anabranch.training.resolve import make_ready
 from anabranch.utils.cores import cores, disturbance
 from anabranch.utils.files import write_text
 
-LIKE = "laptop"  # whose links are taken where there is no MPI
+LIKE = "laptop"  # The built-in cluster whose links are used if MPI is not available.
 
 
-def measure_computation(how: Thoroughness, comm: Communicator) -> Computing:
+def measure_computation(settings: Thoroughness, comm: Communicator) -> Computing:
     """Measure this process's training speed in each precision that suits the machine."""
     precisions: list[Precision] = ["float32"]
     if measured_rates().choice == "bf16-mixed":
         precisions.append("bf16-mixed")
     for precision in precisions:
         make_ready(precision, augmented=True)
-    rows = computing(how, precisions, comm)
-    return Computing(fit(rows), add_bandwidth(), cores(), augmentation_speed(how.grid.rounds, how.grid.seconds))
+    rows = computing(settings, precisions, comm)
+    return Computing(
+        fit(rows), add_bandwidth(), cores(), augmentation_speed(settings.grid.rounds, settings.grid.seconds)
+    )
 
 
-def measure_communication(how: Thoroughness, comm: Communicator) -> Measurements | None:
+def measure_communication(settings: Thoroughness, comm: Communicator) -> Measurements | None:
     """Measure the communication between the ranks of `comm`. Collective; only rank 0 gets the result."""
     precision: Precision = "bf16-mixed" if share_text(comm, measured_rates().choice) == "bf16-mixed" else "float32"
     make_ready(precision)
-    return talking(how, precision, comm)
+    return talking(settings, precision, comm)
 
 
 def write_cluster_file(
@@ -50,15 +52,15 @@ def write_cluster_file(
     """Write the measured cluster to `path`, and return a summary for the user.
 
     Args:
-        path: the file to write.
-        name: the cluster's name. Default: the file's name.
-        computed: the result of `measure_computation`.
-        measurements: the results of `measure_communication`, one for each number of ranks.
-        other_load: the fraction of the cores' time that other programs used meanwhile.
+        path: The file to write.
+        name: Name of the cluster. Default: the file name without its suffix.
+        computed: The result of `measure_computation`.
+        measurements: The results of `measure_communication`, one for each number of ranks.
+        other_load: Fraction of the CPU time that other programs used during the calibration.
     """
-    like = load_cluster(LIKE)
-    text = about(computed.fit, measurements, like, date.today())
+    fallback = load_cluster(LIKE)
+    text = about(computed.fit, measurements, fallback, date.today())
     if warning := disturbance(other_load):
         text += f"{warning[0].upper()}{warning[1:]}.\n"
-    write_text(path, to_toml(cluster(name or path.stem, text, computed, measurements, like)))
-    return [*sentences(computed, measurements, like, path), *filter(None, [warning])]
+    write_text(path, to_toml(cluster(name or path.stem, text, computed, measurements, fallback)))
+    return [*sentences(computed, measurements, fallback, path), *filter(None, [warning])]

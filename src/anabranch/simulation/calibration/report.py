@@ -1,4 +1,4 @@
-"""The cluster description that a calibration produces, and its summary in words."""
+"""The cluster description that a calibration produces, and its summary for the terminal."""
 
 import platform
 from collections.abc import Sequence
@@ -19,13 +19,13 @@ from anabranch.utils.toml import dump_dataclass
 
 @dataclass(frozen=True)
 class Computing:
-    """What one process has found out by itself.
+    """The results of the single-process part of a calibration.
 
     Attributes:
-        fit: of its training steps.
-        add_bandwidth: bytes a second that it adds.
-        cores: of its machine, that it may use.
-        augmentation: how fast it changes pictures.
+        fit: Compute speeds fitted to the measured training steps.
+        add_bandwidth: Bytes per second of a vector addition.
+        cores: Number of cores available to the process.
+        augmentation: Image augmentation speed.
     """
 
     fit: FittedSpeed
@@ -34,36 +34,46 @@ class Computing:
     augmentation: AugmentationSpeed
 
 
-def cluster(name: str, about: str, computing: Computing, found: Sequence[Measurements], like: Cluster) -> Cluster:
-    """The cluster that was measured; what was not (all links, where there was no MPI) is as `like` has it."""
-    found = sorted(found, key=lambda each: each.ranks)
-    slowdowns = {1: 1.0} | {each.most: max(1.0, each.slowdown) for each in found if each.most > 1}
-    call = min([each.interface_latency for each in found] or [like.network.interface_latency])
+def cluster(
+    name: str, about: str, computing: Computing, measurements: Sequence[Measurements], fallback: Cluster
+) -> Cluster:
+    """Build a cluster description from calibration results.
+
+    The link within a node and the call overhead come from `fallback` if they were not measured, as without MPI.
+    """
+    measurements = sorted(measurements, key=lambda result: result.ranks)
+    slowdowns = {1: 1.0} | {result.most: max(1.0, result.slowdown) for result in measurements if result.most > 1}
+    call_overhead = min([result.interface_latency for result in measurements] or [fallback.network.interface_latency])
     network = Network(
-        inside=next((_beside(call, each.inside) for each in found if each.inside), like.network.inside),
-        between=next((_beside(call, each.between) for each in found if each.between), None),
+        inside=next(
+            (_subtract_call_overhead(call_overhead, result.inside) for result in measurements if result.inside),
+            fallback.network.inside,
+        ),
+        between=next(
+            (_subtract_call_overhead(call_overhead, result.between) for result in measurements if result.between), None
+        ),
         add_bandwidth=computing.add_bandwidth,
-        interface_latency=call,
+        interface_latency=call_overhead,
     )
     nodes = Nodes(
-        max([1, *(each.nodes for each in found)]),
-        max([computing.cores, *(each.cores for each in found)]),
+        max([1, *(result.nodes for result in measurements)]),
+        max([computing.cores, *(result.cores for result in measurements)]),
         tuple(sorted(slowdowns)),
         tuple(slowdowns[count] for count in sorted(slowdowns)),
     )
-    measured = tuple(table for each in found for table in each.measured)
+    measured = tuple(table for result in measurements for table in result.measured)
     speeds, augmentation = computing.fit.speeds, computing.augmentation
-    whole = Cluster(name, nodes, network, speeds, about, measured=measured, augmentation=augmentation)
-    return from_tables(rounded(dump_dataclass(whole)), name)
+    calibrated = Cluster(name, nodes, network, speeds, about, measured=measured, augmentation=augmentation)
+    return from_tables(rounded(dump_dataclass(calibrated)), name)
 
 
-def _beside(call: float, link: Link) -> Link:
-    """The link itself: the messages by which it was measured were calls, too, for which a cluster charges apart."""
-    return Link(max(0.0, link.latency - call), link.bandwidth)
+def _subtract_call_overhead(call_overhead: float, link: Link) -> Link:
+    """Subtract the call overhead from a measured link's latency, because the cost model charges it separately."""
+    return Link(max(0.0, link.latency - call_overhead), link.bandwidth)
 
 
 def rounded(value: Any) -> Any:
-    """Nested tables with what measurements are good for: four digits of each number with a point."""
+    """Round every float in nested dicts and lists to four significant digits."""
     if isinstance(value, dict):
         return {name: rounded(each) for name, each in value.items()}
     if isinstance(value, list):
@@ -71,29 +81,31 @@ def rounded(value: Any) -> Any:
     return float(f"{value:.4g}") if isinstance(value, float) else value
 
 
-TYPICAL = 1_600_000  # bytes: the gradient of a layer of 784 by 500 units
-PICTURES, PIXELS = 60_000, 28 * 28  # of MNIST, and of each of them
+TYPICAL = 1_600_000  # Bytes of the gradient of a 784 x 500 layer.
+PICTURES, PIXELS = 60_000, 28 * 28  # Size of the MNIST training set and of each image.
 
 
-def about(fit: FittedSpeed, found: Sequence[Measurements], like: Cluster, day: date) -> str:
-    """Where the figures of a cluster file come from."""
-    linked = any(each.inside or each.between for each in found)
-    links = "" if linked else f" The links were not measured: they are those of the shipped cluster {like.name}."
+def about(fit: FittedSpeed, measurements: Sequence[Measurements], fallback: Cluster, day: date) -> str:
+    """Return the `about` text of a calibrated cluster, which records where, when and how accurately it was measured."""
+    has_links = any(result.inside or result.between for result in measurements)
+    links = (
+        "" if has_links else f" The links were not measured; they are copied from the built-in cluster {fallback.name}."
+    )
     return (
         f"Measured by anabranch calibrate {__version__} on {platform.node()}, {day.isoformat()}. {errors(fit)}{links}\n"
     )
 
 
 def errors(fit: FittedSpeed) -> str:
-    """How well the speeds explain the steps that were measured."""
+    """Return a sentence with the median and maximum error of the fitted compute speeds."""
     return (
-        f"Its speeds meet the training steps that were measured with a median error of {_percent(fit.median_error)}, "
-        f"at worst {_percent(fit.worst_error)}."
+        f"The fitted speeds predict the measured training steps with a median error of {_percent(fit.median_error)} "
+        f"and a maximum error of {_percent(fit.worst_error)}."
     )
 
 
-def sentences(computing: Computing, found: Sequence[Measurements], like: Cluster, path: Path) -> list[str]:
-    """What a person wants to know at the end, in lines for 80 columns."""
+def sentences(computing: Computing, measurements: Sequence[Measurements], fallback: Cluster, path: Path) -> list[str]:
+    """Return the lines of the summary that is printed after a calibration, formatted for 80 columns."""
     fit = computing.fit
     rates = [
         f"{speed.flop_per_second / 1e9:.0f} GFLOP/s in {speed.precision}"
@@ -104,33 +116,33 @@ def sentences(computing: Computing, found: Sequence[Measurements], like: Cluster
         augmentation_seconds(computing.augmentation, PIXELS, PICTURES, elastic=elastic) for elastic in (False, True)
     )
     lines = [
-        f"computing: {', '.join(rates)}",
-        f"  error of the fit {_percent(fit.median_error)} (median; worst {_percent(fit.worst_error)})",
-        f"augmenting MNIST's pictures: {moved:.2f} s; with an elastic deformation {deformed:.2f} s",
+        f"matmul throughput: {', '.join(rates)}",
+        f"  fit error: median {_percent(fit.median_error)}, maximum {_percent(fit.worst_error)}",
+        f"augmenting the MNIST training set: {moved:.2f} s, or {deformed:.2f} s with elastic deformation",
     ]
-    for each in sorted(found, key=lambda each: each.ranks):
-        lines += _of_ranks(each)
-    if not found:
-        lines.append(f"no MPI found: the links are guesses, those of the shipped cluster {like.name}")
-    return [*lines, f"written to {path}; now:", f"  anabranch simulate --cluster {quoted(path)}"]
+    for result in sorted(measurements, key=lambda result: result.ranks):
+        lines += _describe_measurements(result)
+    if not measurements:
+        lines.append(f"MPI was not found, so the links are copied from the built-in cluster {fallback.name}.")
+    return [*lines, f"Wrote {path}. To use it, run:", f"  anabranch simulate --cluster {quoted(path)}"]
 
 
-def _of_ranks(found: Measurements) -> list[str]:
+def _describe_measurements(measurements: Measurements) -> list[str]:
     parts = [
-        f"{place} nodes: latency {link.latency * 1e6:.1f} µs, {link.bandwidth / 1e9:.1f} GB/s"
-        for place, link in (("inside", found.inside), ("between", found.between))
+        f"link {scope}: latency {link.latency * 1e6:.1f} µs, {link.bandwidth / 1e9:.1f} GB/s"
+        for scope, link in (("within a node", measurements.inside), ("between nodes", measurements.between))
         if link
     ]
     parts += [
-        f"allreduce of {TYPICAL / 1e6:g} MB {interpolate(table, TYPICAL) * 1e3:.2f} ms"
-        for table in found.measured
+        f"allreduce of {TYPICAL / 1e6:g} MB: {interpolate(table, TYPICAL) * 1e3:.2f} ms"
+        for table in measurements.measured
         if table.operation == "allreduce"
     ]
-    if found.most > 1:
-        parts.append(f"computing together {found.slowdown:.2f} times slower")
+    if measurements.most > 1:
+        parts.append(f"slowdown when all ranks compute at once: {measurements.slowdown:.2f}x")
     first, *others = parts or ["nothing to measure"]
-    return [f"{found.ranks} ranks: {first}", *(f"  {part}" for part in others)]
+    return [f"{measurements.ranks} ranks: {first}", *(f"  {part}" for part in others)]
 
 
 def _percent(fraction: float) -> str:
-    return f"{100 * fraction:.1f} %"
+    return f"{100 * fraction:.1f}%"

@@ -1,4 +1,4 @@
-"""Clusters that do not exist: their description, and what work and messages take on them."""
+"""Descriptions of simulated clusters, and cost models for computation and communication on them."""
 
 from anabranch.simulation.cluster.description import (
     AugmentationSpeed,
@@ -18,8 +18,10 @@ from anabranch.simulation.cluster.workers import (
     Pace,
     Placement,
     augmentation_seconds,
-    fates,
-    losses,
+    fates,  # deprecated
+    losses,  # deprecated
+    schedule_failures,
+    schedule_message_losses,
     slowdown,
     step_seconds,
     update_seconds,
@@ -40,9 +42,11 @@ __all__ = [
     "Speed",
     "Straggling",
     "augmentation_seconds",
-    "fates",
+    "fates",  # deprecated
     "load_cluster",
-    "losses",
+    "losses",  # deprecated
+    "schedule_failures",
+    "schedule_message_losses",
     "slowdown",
     "step_seconds",
     "to_toml",

@@ -1,4 +1,4 @@
-"""Checks of a cluster's figures, each refused in one sentence: what it is, its number, and what to give instead."""
+"""Validation of the values in a cluster description. Each check raises `UsageError` with a one-line explanation."""
 
 import math
 from collections.abc import Collection, Sequence
@@ -7,64 +7,69 @@ from itertools import pairwise
 from anabranch.errors import UsageError, unknown_name
 
 
-def at_least(what: str, value: float, least: float = 0, unit: str = "") -> None:
-    """Refuse what is less than `least`, or not finite."""
-    if not (value >= least and math.isfinite(value)):
-        raise UsageError(f"{what} is {_with(value, unit)}: give {_with(least, unit)} or more, and not infinity.")
-
-
-def positive(what: str, value: float, unit: str = "") -> None:
-    """Refuse what is not above 0. Infinity will do: what is infinitely fast costs nothing."""
-    if not value > 0:
-        raise UsageError(f"{what} is {_with(value, unit)}: give more than 0.")
-
-
-def factor(what: str, value: float, least: float = 0.0) -> None:
-    """Refuse a factor that is not finite, not above 0, or less than `least`."""
-    if not (0 < value < math.inf and value >= least):
-        wanted = f"{least:g} or more" if least else "more than 0"
-        raise UsageError(f"{what} is {value}: give {wanted}, and not infinity (2 means: takes twice as long).")
-
-
-def rising(what: str, values: Sequence[int], least: int) -> None:
-    """Refuse numbers that do not rise, or begin below `least`."""
-    if (list(values[:1]) < [least] and values) or any(low >= high for low, high in pairwise(values)):
-        raise UsageError(f"{what} are {list(values)}: give each once, rising, from {least} or more.")
-
-
-def together(what: str, values: Sequence[object], other: str, others: Sequence[object]) -> None:
-    """Refuse two rows of different lengths."""
-    if len(values) != len(others):
+def at_least(label: str, value: float, minimum: float = 0, unit: str = "") -> None:
+    """Raise `UsageError` unless `value` is finite and at least `minimum`."""
+    if not (value >= minimum and math.isfinite(value)):
         raise UsageError(
-            f"there are {len(values)} {what} and {len(others)} {other}: give as many of one as of the other."
+            f"{label} must be finite and at least {_format_with_unit(minimum, unit)}, "
+            f"got {_format_with_unit(value, unit)}."
         )
 
 
-def places(what: str, values: Sequence[int]) -> None:
-    """Refuse negative numbers of ranks or nodes, which are counted from 0."""
+def positive(label: str, value: float, unit: str = "") -> None:
+    """Raise `UsageError` unless `value` is positive. Infinity is allowed, so that a speed can be unlimited."""
+    if not value > 0:
+        raise UsageError(f"{label} must be greater than 0, got {_format_with_unit(value, unit)}.")
+
+
+def factor(label: str, value: float, minimum: float = 0.0) -> None:
+    """Raise `UsageError` unless the slowdown factor `value` is finite, positive and at least `minimum`."""
+    if not (0 < value < math.inf and value >= minimum):
+        bound = f"at least {minimum:g}" if minimum else "greater than 0"
+        raise UsageError(f"{label} must be finite and {bound}, got {value}. A factor of 2 means twice as long.")
+
+
+def rising(label: str, values: Sequence[int], minimum: int) -> None:
+    """Raise `UsageError` unless `values` are strictly increasing and at least `minimum`."""
+    if (list(values[:1]) < [minimum] and values) or any(low >= high for low, high in pairwise(values)):
+        raise UsageError(f"{label} must be strictly increasing and at least {minimum}, got {list(values)}.")
+
+
+def together(label: str, values: Sequence[object], other_label: str, other_values: Sequence[object]) -> None:
+    """Raise `UsageError` if two lists differ in length."""
+    if len(values) != len(other_values):
+        raise UsageError(
+            f"Got {len(values)} {label} but {len(other_values)} {other_label}. The two lists must have the same length."
+        )
+
+
+def places(label: str, values: Sequence[int]) -> None:
+    """Raise `UsageError` if a rank or node index is negative."""
     for value in values:
         if value < 0:
-            raise UsageError(f"{what} name {value}: they are counted from 0, so give 0 or more.")
+            raise UsageError(f"{label} must be indices of at least 0, got {value}.")
 
 
 def name(kind: str, value: str, known: Collection[str]) -> None:
-    """Refuse a name that is not among the `known`."""
+    """Raise `UsageError` if `value` is not one of the `known` names."""
     if value not in known:
         raise unknown_name(kind, value, known)
 
 
-def unused(what: str, given: Collection[str], used: Collection[str]) -> None:
-    """Refuse options which have no effect: they were meant for something else.
+def unused(label: str, options: Collection[str], supported: Collection[str]) -> None:
+    """Raise `UsageError` if the user set an option that has no effect on a straggler model or failure.
 
     Args:
-        what: for which they were given.
-        given: names of options with other values than their defaults.
-        used: names of options that have an effect.
+        label: Description of the straggler model or failure, for the message.
+        options: Names of the options whose values differ from their defaults.
+        supported: Names of the options that have an effect.
     """
-    for option in given:
-        if option not in used:
-            raise UsageError(f"{what} takes no {option}: leave it out; what it takes is {', '.join(used)}.")
+    for option in options:
+        if option not in supported:
+            raise UsageError(
+                f"{label} does not support '{option}'. Remove it. Supported options: {', '.join(supported)}."
+            )
 
 
-def _with(value: float, unit: str) -> str:
+def _format_with_unit(value: float, unit: str) -> str:
     return f"{value} {unit}" if unit else str(value)

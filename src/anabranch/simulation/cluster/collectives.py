@@ -1,4 +1,18 @@
-"""Cost models of the collective algorithms in MPI libraries."""
+"""Cost models of the collective algorithms in MPI libraries.
+
+An algorithm is a sequence of rounds. In a round, every rank sends at most one message and receives at most one, all of
+the same size, at a cost of latency + size / bandwidth (Hockney 1994). The slowest message ends the round. NICs are full
+duplex, and k messages that leave a node together each get 1/k of its bandwidth (the gap of LogGP, Alexandrov et al.
+1995). The ranks of a group fill one node after another, and a root is the first rank of its node. Memory contention
+within a node is not modeled.
+
+In the formulas, p is the number of ranks (at least two) and n is the number of bytes per rank. Adding n bytes takes
+n / add_bandwidth seconds.
+
+The algorithms follow Thakur, Rabenseifner & Gropp 2005, "Optimization of collective communication operations in MPICH",
+and Chan et al. 2007, "Collective communication: theory, practice, and experience". As in MPICH, an allreduce by
+recursive doubling or halving takes two more rounds if p is not a power of two.
+"""
 
 import math
 from bisect import bisect_right
@@ -14,19 +28,16 @@ from anabranch.comm.costs import Price
 from anabranch.errors import UsageError, unknown_name
 from anabranch.simulation.cluster.description import Allreduce, Cluster, Link, Measured, Network
 
-# The shape of a group of ranks: all that the price of a collective operation depends on, apart from bytes.
-
-
-_MANY = 1024  # groups that are remembered; a program that splits at every step must not fill the memory
+_MAX_CACHED_SHAPES = 1024  # Bounds the cache for programs that create a new group in every step.
 
 
 class Shape(NamedTuple):
-    """How a group lies on its nodes.
+    """The layout of a group of ranks on nodes, which together with the message size determines a collective's cost.
 
     Attributes:
-        ranks: members.
-        nodes: that have a member.
-        most: members on the fullest node.
+        ranks: Number of ranks in the group.
+        nodes: Number of nodes with at least one of these ranks.
+        max_per_node: Largest number of these ranks on one node.
     """
 
     ranks: int
@@ -35,86 +46,85 @@ class Shape(NamedTuple):
 
 
 def shape_of(ranks: Sequence[int], node: Callable[[int], int]) -> Shape:
-    """Of the world ranks `ranks`, each on the node that `node` names."""
+    """Return the layout of the group of world ranks `ranks`, where `node` maps a rank to its node."""
     counts = Counter(map(node, ranks))
     return Shape(len(ranks), len(counts), max(counts.values()))
 
 
 class Shapes:
-    """The shapes of groups. A group is known again by its tuple itself: its members are counted once, never hashed."""
+    """A cache of group layouts, keyed by the identity of each group's tuple of ranks to avoid hashing large tuples."""
 
     def __init__(self, node: Callable[[int], int]) -> None:
         self._node = node
         self._known: dict[int, tuple[Sequence[int], Shape]] = {}
 
     def find(self, ranks: Sequence[int]) -> Shape:
-        """The shape of `ranks`. A list is counted each time, for it may have changed."""
-        if (found := self._known.get(id(ranks))) is not None:
-            return found[1]
+        """Return the layout of the group `ranks` on nodes. Only tuples are cached, because a list may change."""
+        if (cached := self._known.get(id(ranks))) is not None:
+            return cached[1]
         shape = shape_of(ranks, self._node)
         if isinstance(ranks, tuple):
-            if len(self._known) >= _MANY:
+            if len(self._known) >= _MAX_CACHED_SHAPES:
                 self._known.clear()
-            self._known[id(ranks)] = ranks, shape  # with the tuple, which must live as long as its id is remembered
+            self._known[id(ranks)] = ranks, shape  # Holding the tuple prevents the reuse of its id.
         return shape
-
-
-# The rounds that collective algorithms are made of, and what one takes.
-#
-# In a round every rank sends at most one message and gets at most one, all of the same size (Hockney 1994: latency +
-# size / bandwidth). Cards are full duplex. k messages that leave one node at once share its card: each gets a k-th of
-# the bandwidth, the gap of LogGP (Alexandrov et al. 1995). The slowest message ends the round. The ranks of a group
-# fill one node after the other; memory inside a node is not contended.
 
 
 _Ranks = NDArray[np.int64]
 
 
 class Round(NamedTuple):
-    """Attributes: `streams`, the most messages that leave one node; `inside`, whether any stays in its node."""
+    """The traffic pattern of one round of a collective algorithm.
+
+    Attributes:
+        streams: Largest number of messages that leave one node.
+        inside: Whether any message stays within its node.
+    """
 
     streams: int
     inside: bool
 
 
-def seconds(network: Network, each: Round, size: float) -> float:
-    """That a round of messages of `size` bytes takes.
-
-    Raises:
-        UsageError: messages leave their node, but the cluster has no link between nodes.
-    """
-    inside = alone(network.inside, size) if each.inside else 0.0
-    if not each.streams:
+def seconds(network: Network, traffic: Round, size: float) -> float:
+    """Return the seconds that one round of a collective takes with messages of `size` bytes."""
+    inside = alone(network.inside, size) if traffic.inside else 0.0
+    if not traffic.streams:
         return inside
     link = link_between(network)
-    sharing = each.streams if network.shared_card else 1
+    sharing = traffic.streams if network.shared_card else 1
     return max(inside, link.latency + sharing * size / link.bandwidth)
 
 
 def alone(link: Link, size: float) -> float:
-    """Seconds of one message of `size` bytes."""
+    """Return the seconds that a message of `size` bytes takes on an otherwise idle link."""
     return link.latency + size / link.bandwidth
 
 
 def link_between(network: Network) -> Link:
-    """The link between two nodes."""
+    """Return the link between nodes, or raise `UsageError` if the cluster defines none."""
     if network.between is None:
-        raise UsageError("the ranks lie on several nodes, but the cluster has no link for them: add [network.between].")
+        raise UsageError(
+            "The ranks span several nodes, but the cluster defines no link between nodes. Add [network.between] to the "
+            "cluster file."
+        )
     return network.between
 
 
 def distances(ranks: int) -> list[int]:
-    """1, 2, 4, ... below `ranks`: one for each of the ceil(log2 ranks) rounds of a tree or a doubling."""
+    """Return the peer distance in each round of a tree or recursive doubling: 1, 2, 4, ... below `ranks`."""
     return [1 << bit for bit in range((ranks - 1).bit_length())]
 
 
 def power_below(ranks: int) -> int:
-    """The largest power of two that is at most `ranks`."""
+    """Return the largest power of two that is at most `ranks`."""
     return 1 << (ranks.bit_length() - 1)
 
 
 def shift(shape: Shape, by: int) -> Round:
-    """Rank r sends to r + `by`, modulo the ranks: ring, pairwise exchange, dissemination."""
+    """Return the traffic of a round in which each rank r sends to rank r + `by`, modulo the group size.
+
+    The ring, pairwise exchange and dissemination algorithms consist of such rounds.
+    """
     ranks, _, most = shape
     near = min(by, ranks - by)
     return Round(min(near, most, ranks - most), near < most)
@@ -122,69 +132,67 @@ def shift(shape: Shape, by: int) -> Round:
 
 @lru_cache(maxsize=1024)
 def fold(shape: Shape) -> Round:
-    """Before and after a doubling between a power of two: each rank that is too many, and its neighbour."""
+    """Return the traffic of the round that pairs surplus ranks with neighbors, to leave a power of two of ranks."""
     rest = shape.ranks - power_below(shape.ranks)
     even = 2 * np.arange(rest)
-    return _traffic(even, even + 1, shape.most)
+    return _count_traffic(even, even + 1, shape.most)
 
 
 @lru_cache(maxsize=1024)
 def exchange(shape: Shape, distance: int) -> Round:
-    """Pairs at `distance`, a power of two, swap data, after the `fold`: recursive doubling and halving."""
+    """Return the traffic of a recursive doubling or halving round, in which ranks `distance` apart swap data."""
     power = power_below(shape.ranks)
     rest = shape.ranks - power
     new = np.arange(power)
-    old = np.where(new < rest, 2 * new + 1, new + rest)  # of a folded pair the second one goes on
-    return _traffic(old, old[new ^ distance], shape.most)
+    old = np.where(new < rest, 2 * new + 1, new + rest)  # Only the second rank of a folded pair takes part.
+    return _count_traffic(old, old[new ^ distance], shape.most)
 
 
 @lru_cache(maxsize=1024)
 def tree(shape: Shape, distance: int) -> Round:
-    """Every multiple r of 2 `distance` and r + `distance`: one round of a binomial tree, up or down."""
+    """Return the traffic of a binomial tree round, which pairs each multiple r of 2 `distance` with r + `distance`."""
     parents = np.arange(0, shape.ranks - distance, 2 * distance)
-    return _traffic(parents, parents + distance, shape.most)
+    return _count_traffic(parents, parents + distance, shape.most)
 
 
-def _traffic(source: _Ranks, to: _Ranks, most: int) -> Round:
+def _count_traffic(source: _Ranks, to: _Ranks, most: int) -> Round:
     node = source // most
     leaving = node != to // most
     streams = int(np.bincount(node[leaving]).max()) if leaving.any() else 0
     return Round(streams, not leaving.all())
 
 
-# Algorithms of allreduce, each priced by a formula.
-#
-# After Thakur, Rabenseifner & Gropp 2005, "Optimization of collective communication operations in MPICH", sections on
-# reduce and allreduce; the numbers of rounds for ranks that are no power of two are those of MPICH: two more. Sizes are
-# bytes of a whole vector; p ranks; an addition of n bytes takes n / add_bandwidth seconds.
-
+# Allreduce algorithms.
 
 Algorithm = Callable[[Network, Shape, float], Price]
 
 
 def recursive_doubling(network: Network, shape: Shape, size: float) -> Price:
-    """Pairs swap whole vectors and add, at distances 1, 2, 4, ...: log2 p rounds of n."""
+    """Return the cost of an allreduce by recursive doubling, in which pairs swap and add full vectors log2 p times."""
     ranks, power = shape.ranks, power_below(shape.ranks)
     add = size / network.add_bandwidth
     steps = distances(power)
     spent = sum(seconds(network, exchange(shape, distance), size) + add for distance in steps)
     sent = (power * len(steps) + 2 * (ranks - power)) * size / ranks
-    return Price(spent + _folding(network, shape, size), sent, "recursive doubling")
+    return Price(spent + _folding_seconds(network, shape, size), sent, "recursive doubling")
 
 
 def rabenseifner(network: Network, shape: Shape, size: float) -> Price:
-    """Recursive halving, near pairs first, so that the largest messages stay inside; then doubling on the way back."""
+    """Return the cost of Rabenseifner's allreduce: reduce-scatter by recursive halving, then allgather by doubling.
+
+    The nearest pairs exchange first, so that the largest messages stay within a node.
+    """
     ranks, power = shape.ranks, power_below(shape.ranks)
     spent = 0.0
     for distance in distances(power):
         part = size / (2 * distance)
         spent += 2 * seconds(network, exchange(shape, distance), part) + part / network.add_bandwidth
     sent = 2 * (power - 1 + ranks - power) * size / ranks
-    return Price(spent + _folding(network, shape, size), sent, "Rabenseifner")
+    return Price(spent + _folding_seconds(network, shape, size), sent, "Rabenseifner")
 
 
 def ring(network: Network, shape: Shape, size: float) -> Price:
-    """Reduce-scatter and allgather round a ring: 2 (p - 1) rounds of n / p; one message leaves each node."""
+    """Return the cost of a ring allreduce: 2 (p - 1) rounds of n / p bytes, with one message leaving each node."""
     ranks = shape.ranks
     part = size / ranks
     spent = (ranks - 1) * (2 * seconds(network, shift(shape, 1), part) + part / network.add_bandwidth)
@@ -192,7 +200,7 @@ def ring(network: Network, shape: Shape, size: float) -> Price:
 
 
 def trees(network: Network, shape: Shape, size: float) -> Price:
-    """Reduce to one rank and broadcast, both by binomial trees: 2 ceil(log2 p) rounds of n."""
+    """Return the cost of an allreduce as a binomial tree reduce and broadcast: 2 ceil(log2 p) rounds of n bytes."""
     add = size / network.add_bandwidth
     spent = sum(2 * seconds(network, tree(shape, distance), size) + add for distance in distances(shape.ranks))
     return Price(spent, 2 * (shape.ranks - 1) * size / shape.ranks, "trees")
@@ -202,110 +210,116 @@ NATIVE: tuple[Algorithm, ...] = (recursive_doubling, rabenseifner, ring, trees)
 
 
 def cheapest(network: Network, shape: Shape, size: float) -> Price:
-    """As an MPI library that always chooses well."""
+    """Return the cost of the fastest allreduce algorithm, as an ideally tuned MPI library would choose it."""
     return best(NATIVE, network, shape, size)
 
 
 def best(algorithms: tuple[Algorithm, ...], network: Network, shape: Shape, size: float) -> Price:
-    """The cheapest of `algorithms`, of equals the first."""
+    """Return the cost of the fastest of `algorithms`. The first one wins a tie."""
     return min((algorithm(network, shape, size) for algorithm in algorithms), key=lambda price: price.seconds)
 
 
-def _folding(network: Network, shape: Shape, size: float) -> float:
-    """Seconds before and after a doubling, to make the ranks a power of two and give all the result."""
+def _folding_seconds(network: Network, shape: Shape, size: float) -> float:
+    """Return the seconds of the two extra allreduce rounds that are needed if the group size is not a power of two."""
     if shape.ranks == power_below(shape.ranks):
         return 0.0
     return 2 * seconds(network, fold(shape), size) + size / network.add_bandwidth
 
 
-# The prices of all collective operations but allreduce's own algorithms.
-#
-# After Thakur, Rabenseifner & Gropp 2005, "Optimization of collective communication operations in MPICH", sections on
-# allgather and broadcast, and Chan et al. 2007, "Collective communication: theory, practice, and experience". Each
-# function wants at least two ranks, which the caller sees to. A root is taken to be the first rank of its node.
+# Other collectives.
 
-
-_WORDS = 16  # bytes: two numbers of each rank, such as a color and a key
+_METADATA_BYTES = 16  # Bytes for two integers per rank, such as a color and a key.
 
 
 def allgather_ring(network: Network, shape: Shape, size: float) -> Price:
-    """Round a ring: p - 1 rounds of n bytes, where n is what one rank brings."""
+    """Return the cost of a ring allgather: p - 1 rounds of `size` bytes, the contribution of one rank."""
     others = shape.ranks - 1
     return Price(others * seconds(network, shift(shape, 1), size), others * size, "ring")
 
 
 def bruck(network: Network, shape: Shape, size: float) -> Price:
-    """ceil(log2 p) rounds of n, 2 n, 4 n, ... bytes, for any p."""
+    """Return the cost of Bruck's allgather: ceil(log2 p) rounds of n, 2 n, 4 n, ... bytes, for any group size p."""
     ranks = shape.ranks
     spent = sum(seconds(network, shift(shape, by), min(by, ranks - by) * size) for by in distances(ranks))
     return Price(spent, (ranks - 1) * size, "Bruck")
 
 
 def allgather_doubling(network: Network, shape: Shape, size: float) -> Price:
-    """As Bruck's for powers of two, with the small messages inside nodes and the large ones between."""
+    """Return the cost of an allgather by recursive doubling, for a group size that is a power of two.
+
+    The small messages stay within nodes, and the large ones cross between nodes.
+    """
     ranks = shape.ranks
     spent = sum(seconds(network, exchange(shape, distance), distance * size) for distance in distances(ranks))
     return Price(spent, (ranks - 1) * size, "recursive doubling")
 
 
 def allgather(network: Network, shape: Shape, size: float) -> Price:
-    """The cheapest for `size` bytes of each rank."""
+    """Return the cost of the fastest allgather algorithm for `size` bytes per rank."""
     is_power = shape.ranks.bit_count() == 1
-    usual: tuple[Algorithm, ...] = (bruck, allgather_ring)
-    return best((allgather_doubling, *usual) if is_power else usual, network, shape, size)
+    general: tuple[Algorithm, ...] = (bruck, allgather_ring)
+    return best((allgather_doubling, *general) if is_power else general, network, shape, size)
 
 
 def binomial(network: Network, shape: Shape, size: float) -> Price:
-    """A broadcast by a binomial tree: ceil(log2 p) rounds of n bytes."""
+    """Return the cost of a binomial tree broadcast: ceil(log2 p) rounds of `size` bytes."""
     spent = sum(seconds(network, tree(shape, distance), size) for distance in distances(shape.ranks))
     return Price(spent, (shape.ranks - 1) * size / shape.ranks, "binomial tree")
 
 
 def scatter_allgather(network: Network, shape: Shape, size: float) -> Price:
-    """A broadcast by a binomial scatter of chunks and their allgather round a ring (van de Geijn)."""
+    """Return the cost of van de Geijn's broadcast: a binomial scatter of chunks, followed by a ring allgather."""
     chunk = size / shape.ranks
     parts, all_parts = _halving_tree(network, shape, chunk), allgather_ring(network, shape, chunk)
     return Price(parts.seconds + all_parts.seconds, parts.sent + all_parts.sent, "scatter and ring")
 
 
 def broadcast(network: Network, shape: Shape, size: float) -> Price:
-    """The cheapest for a vector of `size` bytes."""
+    """Return the cost of the fastest broadcast algorithm for a vector of `size` bytes."""
     return best((binomial, scatter_allgather), network, shape, size)
 
 
 def gather(network: Network, shape: Shape, size: float) -> Price:
-    """A binomial tree to the root: ceil(log2 p) rounds of n, 2 n, 4 n, ... bytes."""
+    """Return the cost of a binomial tree gather: ceil(log2 p) rounds of n, 2 n, 4 n, ... bytes."""
     return _halving_tree(network, shape, size)
 
 
 def barrier(network: Network, shape: Shape, size: float = 0) -> Price:  # noqa: ARG001
-    """Dissemination (Hensgen, Finkel & Manber 1988): ceil(log2 p) rounds of empty messages."""
+    """Return the cost of a dissemination barrier (Hensgen, Finkel & Manber 1988): ceil(log2 p) empty rounds."""
     spent = sum(seconds(network, shift(shape, by), 0) for by in distances(shape.ranks))
     return Price(spent, 0.0, "dissemination")
 
 
 def split(network: Network, shape: Shape, size: float) -> Price:  # noqa: ARG001
-    """All colors and keys to all."""
-    return allgather(network, shape, _WORDS)
+    """Return the cost of splitting a communicator, modeled as an allgather of each rank's color and key."""
+    return allgather(network, shape, _METADATA_BYTES)
 
 
 def window(network: Network, shape: Shape, size: float) -> Price:  # noqa: ARG001
-    """To open or close one: everybody learns of everybody's memory, and nobody goes on before the last has come."""
-    words, meeting = allgather(network, shape, _WORDS), barrier(network, shape)
-    return Price(words.seconds + meeting.seconds, words.sent, f"{words.algorithm} and {meeting.algorithm}")
+    """Return the cost of opening or closing an MPI window, modeled as an allgather of addresses and a barrier."""
+    addresses, synchronization = allgather(network, shape, _METADATA_BYTES), barrier(network, shape)
+    return Price(
+        addresses.seconds + synchronization.seconds,
+        addresses.sent,
+        f"{addresses.algorithm} and {synchronization.algorithm}",
+    )
 
 
 def shrink(network: Network, shape: Shape, size: float) -> Price:  # noqa: ARG001
-    """Three barriers between the survivors: to agree, up and down a tree, on who is dead, and to found the new group.
+    """Return the cost of shrinking a communicator to its surviving ranks, modeled as three barriers.
 
-    An agreement among survivors takes two passes over a tree (Herault et al. 2015, "Practical scalable consensus for
-    pseudo-synchronous distributed systems"); that three barriers stand for it all is our estimate.
+    Agreeing on the failed ranks takes two passes over a tree (Herault et al. 2015, "Practical scalable consensus for
+    pseudo-synchronous distributed systems"), and creating the new group takes a third. Using barriers for these passes
+    is an approximation that does not come from the paper.
     """
     return Price(3 * barrier(network, shape).seconds, 0.0, "agreement")
 
 
 def _halving_tree(network: Network, shape: Shape, chunk: float) -> Price:
-    """One `chunk` of every rank to the root, or from it: a message holds the chunks of all below it in the tree."""
+    """Return the cost of a binomial tree gather or scatter of `chunk` bytes per rank.
+
+    Each message carries the chunks of an entire subtree.
+    """
     ranks = shape.ranks
     spent = sum(
         seconds(network, tree(shape, distance), min(distance, ranks - distance) * chunk)
@@ -315,14 +329,15 @@ def _halving_tree(network: Network, shape: Shape, chunk: float) -> Price:
     return Price(spent, hops * chunk / ranks, "binomial tree")
 
 
-SMALL = 256 * 1024  # bytes of all ranks together; as in comm/reduce.py
+SMALL = 256 * 1024  # Total bytes over all ranks. Must match the threshold in comm/reduce.py.
 
 
 def interpolate(table: Measured, size: float) -> float:
-    """Seconds for `size` bytes a rank.
+    """Interpolate the time of a collective for `size` bytes per rank from a table of measurements.
 
-    Between two points the logarithms of seconds and bytes lie on a line. Below the first point its seconds hold, for
-    they are latency; beyond the last, bandwidth: the last slope in bytes goes on, or with one point its proportion.
+    Interpolation is linear on a log-log scale. Below the smallest size, latency dominates and the time is constant.
+    Above the largest size, bandwidth dominates and the time grows linearly with the slope of the last segment, or in
+    proportion to the size if the table has one point.
     """
     sizes, times = table.bytes, table.seconds
     if size <= sizes[0]:
@@ -331,14 +346,14 @@ def interpolate(table: Measured, size: float) -> float:
         return times[-1] + (size - sizes[-1]) * _last_slope(table)
     right = min(bisect_right(sizes, size), len(sizes) - 1)
     low, high = sizes[right - 1], sizes[right]
-    if low <= 0 or min(times[right - 1], times[right]) <= 0:  # no logarithm
+    if low <= 0 or min(times[right - 1], times[right]) <= 0:  # The logarithm is undefined.
         return times[right - 1] + (times[right] - times[right - 1]) * (size - low) / (high - low)
-    part = math.log(size / low) / math.log(high / low)
-    return float(times[right - 1] * (times[right] / times[right - 1]) ** part)
+    fraction = math.log(size / low) / math.log(high / low)
+    return float(times[right - 1] * (times[right] / times[right - 1]) ** fraction)
 
 
 def _last_slope(table: Measured) -> float:
-    """Seconds a byte beyond the last point; noise in the measurements must not make more bytes cheaper."""
+    """Return the seconds per byte above the largest measured size, clipped at zero in case of measurement noise."""
     sizes, times = table.bytes, table.seconds
     if len(sizes) == 1:
         return times[0] / sizes[0] if sizes[0] else 0.0
@@ -346,7 +361,7 @@ def _last_slope(table: Measured) -> float:
 
 
 def ordered(network: Network, shape: Shape, size: float) -> Price:
-    """As Anabranch's own on MPI, which adds in rank order: see `anabranch.comm.reduce`."""
+    """Return the cost of Anabranch's deterministic allreduce, which adds in rank order (`anabranch.comm.reduce`)."""
     if shape.ranks <= 2:
         return cheapest(network, shape, size)
     if size * shape.ranks < SMALL:
@@ -357,9 +372,10 @@ def ordered(network: Network, shape: Shape, size: float) -> Price:
 
 
 def chunked(network: Network, shape: Shape, size: float) -> Price:
-    """Everybody gets its chunk from all by pairwise exchange, adds p - 1 of them, and passes the sum round a ring.
+    """Return the cost of the rank-ordered allreduce of a large vector, which is split into one chunk per rank.
 
-    With t ranks a node, t (p - t) n / p bytes leave each card in the exchange.
+    Each rank receives its chunk from all others by pairwise exchange and adds them, and a ring distributes the sums.
+    With t ranks per node, t (p - t) n / p bytes leave each NIC during the exchange.
     """
     ranks = shape.ranks
     chunk = size / ranks
@@ -369,9 +385,9 @@ def chunked(network: Network, shape: Shape, size: float) -> Price:
 
 
 def master(network: Network, shape: Shape, size: float) -> Price:
-    """Rank 0 gets every vector, one after the other, and adds it; then a binomial tree takes the sum back.
+    """Return the cost of an allreduce in which rank 0 receives and adds the vectors in turn, then broadcasts the sum.
 
-    After De Filippo De Grazia, Stoianov & Zorzi 2012, "Parallelization of deep networks", Table 1, steps (4) to (6).
+    See De Filippo De Grazia, Stoianov & Zorzi 2012, "Parallelization of deep networks", Table 1, steps (4) to (6).
     """
     ranks, _, most = shape
     add = size / network.add_bandwidth
@@ -398,22 +414,22 @@ OPERATIONS: dict[str, Algorithm] = {
 
 
 def price(cluster: Cluster, operation: str, size: float, shape: Shape) -> Price:
-    """Of `operation`, a communicator's method, on `size` bytes a rank, in a group of `shape`.
+    """Return the cost of the collective `operation` on `size` bytes per rank, for a group with the layout `shape`.
 
-    What was measured goes before what is modelled, except where a master was asked for, which nobody measured.
-    A measured time includes the call itself; a modelled one gets `interface_latency` more.
+    Measured times take precedence over the model, except for the "master" allreduce, which calibration does not
+    measure. Measured times already include the call overhead, so `interface_latency` is added only to modeled times.
     """
     network = cluster.network
     if shape.ranks == 1:
         return Price(network.interface_latency)
-    modelled = _algorithm(network, operation)(network, shape, size)
-    table = _measured(cluster, operation, shape)
+    modeled = _get_algorithm(network, operation)(network, shape, size)
+    table = _find_measurements(cluster, operation, shape)
     if table is not None:
-        return Price(interpolate(table, size), modelled.sent, "measured")
-    return modelled._replace(seconds=modelled.seconds + network.interface_latency)
+        return Price(interpolate(table, size), modeled.sent, "measured")
+    return modeled._replace(seconds=modeled.seconds + network.interface_latency)
 
 
-def _algorithm(network: Network, operation: str) -> Algorithm:
+def _get_algorithm(network: Network, operation: str) -> Algorithm:
     if operation == "allreduce":
         return MODES[network.allreduce]
     if operation not in OPERATIONS:
@@ -421,8 +437,8 @@ def _algorithm(network: Network, operation: str) -> Algorithm:
     return OPERATIONS[operation]
 
 
-def _measured(cluster: Cluster, operation: str, shape: Shape) -> Measured | None:
+def _find_measurements(cluster: Cluster, operation: str, shape: Shape) -> Measured | None:
     if shape.nodes > 1 or (operation == "allreduce" and cluster.network.allreduce == "master"):
         return None
-    fitting = (table for table in cluster.measured if (table.operation, table.ranks) == (operation, shape.ranks))
-    return next(fitting, None)
+    matching = (table for table in cluster.measured if (table.operation, table.ranks) == (operation, shape.ranks))
+    return next(matching, None)

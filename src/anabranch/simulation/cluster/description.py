@@ -1,6 +1,6 @@
-"""A cluster as data: nodes, links, speeds, disturbances. One TOML file describes one cluster.
+"""Dataclasses that describe a simulated cluster: nodes, links, compute speeds, stragglers and failures.
 
-Every class raises `UsageError` for figures that cannot be.
+Their fields are the keys of a cluster's TOML file. Every class raises `UsageError` for invalid values.
 """
 
 import math
@@ -31,21 +31,21 @@ _FAILURE_OPTIONS: dict[FailureKind, tuple[str, ...]] = {
 
 @dataclass(frozen=True)
 class Straggling:
-    """A law by which workers compute more slowly than they could. Several laws multiply.
+    """A straggler model, which slows down the computation of some workers. The effects of several models multiply.
 
     Attributes:
-        law: constant: `factor` for all `ranks`. slow-node: `factor` for all ranks on `nodes`. log-normal: every step
-            is stretched by a factor of mean 1 whose logarithm has the deviation `sigma`. pauses: a worker stands still
-            for `seconds`, at random, every `every` seconds on average.
-        factor: by which a step takes longer; below 1, the workers are faster than others.
-        sigma: no unit; 0.1 is about 10 %.
-        every: seconds, on average.
-        seconds: of a pause; less than `every`, or there would be no time left to compute.
-        ranks: whom it concerns; empty: all.
-        nodes: likewise, by their nodes. With both, those of `ranks` that are on `nodes`.
+        law: Type of the model. "constant" multiplies step times by `factor`. "slow-node" does the same, and requires
+            `nodes`. "log-normal" multiplies each step time by a random factor with mean 1. "pauses" stops a worker
+            for `seconds` at random times.
+        factor: Multiplier for the step time. A value below 1 makes the workers faster.
+        sigma: Standard deviation of the logarithm of the log-normal factor. 0.1 is about 10%.
+        every: Mean number of seconds between the starts of two pauses.
+        seconds: Length of a pause. It must be less than `every`, to leave time for computation.
+        ranks: Affected ranks. Default: all.
+        nodes: Affected nodes. Default: all. If `ranks` is set too, only the listed ranks on these nodes are affected.
 
     Raises:
-        UsageError: an unknown law, an option that it does not take, or a figure that cannot be.
+        UsageError: If `law` is unknown, an option does not apply to it, or a value is invalid.
     """
 
     law: Law
@@ -57,45 +57,50 @@ class Straggling:
     nodes: tuple[int, ...] = ()
 
     def __post_init__(self) -> None:
-        checks.name("law of straggling", self.law, get_args(Law))
-        checks.unused(f"the law '{self.law}'", _given(self), _LAW_OPTIONS[self.law])
-        checks.factor(f"the factor of the law '{self.law}'", self.factor)
-        checks.at_least("the sigma of a log-normal law", self.sigma)
-        checks.positive("the average time between pauses (every)", self.every, "s")
-        checks.at_least("the length of a pause (seconds)", self.seconds, 0, "s")
-        checks.places("the ranks of a law", self.ranks)
-        checks.places("the nodes of a law", self.nodes)
+        checks.name("straggler law", self.law, get_args(Law))
+        checks.unused(f"The straggler law '{self.law}'", _get_non_default_options(self), _LAW_OPTIONS[self.law])
+        checks.factor(f"The factor of the straggler law '{self.law}'", self.factor)
+        checks.at_least("The sigma of a log-normal straggler law", self.sigma)
+        checks.positive("The mean time between pauses (every)", self.every, "s")
+        checks.at_least("The length of a pause (seconds)", self.seconds, 0, "s")
+        checks.places("The ranks of a straggler law", self.ranks)
+        checks.places("The nodes of a straggler law", self.nodes)
         if self.law == "slow-node" and not self.nodes:
-            raise UsageError("a law 'slow-node' names no nodes: give nodes = [0], say, or the law 'constant' for all.")
+            raise UsageError(
+                "The straggler law 'slow-node' needs a list of nodes. Add one, such as nodes = [0], or use the law "
+                "'constant' to slow down all nodes."
+            )
         if self.seconds >= self.every:
             raise UsageError(
-                f"pauses of {self.seconds} s every {self.every} s leave no time to compute: "
-                "give seconds less than every."
+                f"Pauses of {self.seconds} s every {self.every} s leave no time to compute. "
+                "Set 'seconds' to a value below 'every'."
             )
 
     def concerns(self, rank: int, node: int) -> bool:
-        """Whether it disturbs `rank`, which is on `node`."""
+        """Return whether this straggler model affects `rank`, which runs on `node`."""
         return (not self.ranks or rank in self.ranks) and (not self.nodes or node in self.nodes)
 
 
 @dataclass(frozen=True)
 class Failure:
-    """What befalls one worker once: at an exact virtual time, or at a random one.
+    """A fault that is injected once into a simulated worker, at a fixed or a random virtual time.
 
     Attributes:
-        kind: die: the process ends. hang: it stops, and is killed when a supervisor notices. slow: it computes by
-            `factor` more slowly for `seconds`. lose: the next message that it sends is lost, `times` times in a row.
-            leave: it computes nothing for `seconds`; with `mean`, for a random time that is so long on average.
-        rank: whom; None: every worker, each at its own random time. One that a run has not got is left alone.
-        at: seconds; None: at a random time, after `mean` seconds on average (exponential).
-        mean: seconds.
-        factor: 1 or more.
-        seconds: how long it is slow, or away; infinity: to the end.
-        times: 1 or more; see `Network.retries`.
+        kind: Type of the fault. "die" ends the process. "hang" stops it until a supervisor notices and kills it.
+            "slow" multiplies its step time by `factor` for `seconds`. "lose" drops its next message `times` times in
+            a row. "leave" suspends its computation for `seconds`; if `mean` is set, `seconds` is the mean of a random
+            duration.
+        rank: Affected rank. None affects every worker, each at its own random time if `mean` is set. A rank that the
+            run does not have is ignored.
+        at: Time of the fault in seconds. Set either `at` or `mean`.
+        mean: Mean time to the fault in seconds. The time is drawn from an exponential distribution.
+        factor: Multiplier for the step time, at least 1.
+        seconds: Duration of the slowdown or absence. Infinity makes a slowdown last until the end of the run.
+        times: Number of consecutive losses of the message, at least 1. See `Network.retries`.
 
     Raises:
-        UsageError: an unknown kind, an option that it does not take, not exactly one of `at` and `mean`, or a figure
-            that cannot be.
+        UsageError: If `kind` is unknown, an option does not apply to it, both or neither of `at` and `mean` are set,
+            or a value is invalid.
     """
 
     kind: FailureKind
@@ -108,60 +113,66 @@ class Failure:
 
     def __post_init__(self) -> None:
         checks.name("kind of failure", self.kind, get_args(FailureKind))
-        checks.unused(f"the failure '{self.kind}'", _given(self), _FAILURE_OPTIONS[self.kind])
+        checks.unused(f"The failure '{self.kind}'", _get_non_default_options(self), _FAILURE_OPTIONS[self.kind])
         if (self.at is None) == (self.mean is None):
-            found = "neither" if self.at is None else f"both at = {self.at} s and mean = {self.mean} s"
-            raise UsageError(f"a failure '{self.kind}' has {found}: give at, a time, or mean, for a random one.")
+            options = "neither 'at' nor 'mean'" if self.at is None else f"both at = {self.at} and mean = {self.mean}"
+            raise UsageError(
+                f"The failure '{self.kind}' has {options}. Set either 'at' for a fixed time or 'mean' for a random one."
+            )
         if self.at is not None:
-            checks.at_least(f"the time of a failure '{self.kind}' (at)", self.at, 0, "s")
+            checks.at_least(f"The time of the failure '{self.kind}' (at)", self.at, 0, "s")
         if self.mean is not None:
-            checks.at_least(f"the mean time to a failure '{self.kind}'", self.mean, 0, "s")
-            checks.positive(f"the mean time to a failure '{self.kind}'", self.mean, "s")
-        checks.places(f"the failures '{self.kind}'", () if self.rank is None else (self.rank,))
-        checks.factor(f"the factor of a failure '{self.kind}'", self.factor, 1.0)
-        checks.positive("how long a worker is slow (seconds)", self.seconds, "s")
+            checks.at_least(f"The mean time to the failure '{self.kind}'", self.mean, 0, "s")
+            checks.positive(f"The mean time to the failure '{self.kind}'", self.mean, "s")
+        checks.places(f"The ranks of the failure '{self.kind}'", () if self.rank is None else (self.rank,))
+        checks.factor(f"The factor of the failure '{self.kind}'", self.factor, 1.0)
+        checks.positive("The duration of a failure (seconds)", self.seconds, "s")
         if self.kind == "leave" and self.seconds == math.inf:
-            raise UsageError("a failure 'leave' has no end: give the seconds until the return, or the kind 'die'.")
-        checks.at_least("how often a message is lost in a row (times)", self.times, 1)
+            raise UsageError(
+                "The failure 'leave' needs a finite duration. Set 'seconds' to the time until the worker returns, or "
+                "use the kind 'die'."
+            )
+        checks.at_least("The number of consecutive message losses (times)", self.times, 1)
 
 
-def _given(law: Any) -> list[str]:
-    """The options of `law`, after its kind, that have other values than their defaults."""
-    return [f.name for f in fields(law)[1:] if getattr(law, f.name) != f.default]
+def _get_non_default_options(entry: Any) -> list[str]:
+    """Return the names of the fields of a straggler model or failure that differ from their defaults."""
+    return [f.name for f in fields(entry)[1:] if getattr(entry, f.name) != f.default]
 
 
 Allreduce = Literal["ordered", "cheapest", "master"]
 LoadKind = Literal["contrastive", "backprop", "autograd"]
 
-MOST_RETRIES = 60  # twice as long each time: more would be longer than any clock can tell
+MOST_RETRIES = 60  # The delay doubles with each retry, so more would exceed any realistic clock.
 
 
 @dataclass(frozen=True)
 class Link:
-    """Hockney 1994: a message of n bytes takes `latency + n / bandwidth`.
+    """A link on which a message of n bytes takes `latency + n / bandwidth` seconds (Hockney 1994).
 
     Attributes:
-        latency: seconds.
-        bandwidth: bytes per second, of one message alone.
+        latency: One-way latency in seconds.
+        bandwidth: Bytes (not bits) per second for a single message without contention.
     """
 
     latency: float
     bandwidth: float
 
     def __post_init__(self) -> None:
-        checks.at_least("the latency of a link", self.latency, 0, "s")
-        checks.positive("the bandwidth of a link", self.bandwidth, "bytes/s")
+        checks.at_least("The latency of a link", self.latency, 0, "s")
+        checks.positive("The bandwidth of a link", self.bandwidth, "bytes/s")
 
 
 @dataclass(frozen=True)
 class Nodes:
-    """The machines.
+    """The number and size of the identical machines in a simulated cluster.
 
     Attributes:
-        count: how many.
-        cores: of each.
-        processes: numbers of processes on one node for which `slowdown` is known, rising.
-        slowdown: by which factor each process then computes more slowly than alone (shared memory, shared cores).
+        count: Number of nodes.
+        cores: Number of cores per node.
+        processes: Process counts per node for which the slowdown is known, in increasing order.
+        slowdown: For each entry of `processes`, the factor by which sharing a node's memory and cores lengthens the
+            computation of each process.
     """
 
     count: int
@@ -170,28 +181,29 @@ class Nodes:
     slowdown: tuple[float, ...] = ()
 
     def __post_init__(self) -> None:
-        checks.at_least("the number of nodes (count)", self.count, 1)
-        checks.at_least("the number of cores of a node", self.cores, 1)
-        checks.together("numbers of processes", self.processes, "slowdowns", self.slowdown)
-        checks.rising("the numbers of processes on a node", self.processes, 1)
+        checks.at_least("The number of nodes (count)", self.count, 1)
+        checks.at_least("The number of cores per node", self.cores, 1)
+        checks.together("process counts", self.processes, "slowdowns", self.slowdown)
+        checks.rising("The process counts per node (processes)", self.processes, 1)
         for processes, slowdown in zip(self.processes, self.slowdown, strict=True):
-            checks.factor(f"the slowdown of {processes} processes", slowdown)
+            checks.factor(f"The slowdown of {processes} processes", slowdown)
 
 
 @dataclass(frozen=True)
 class Network:
-    """How they talk.
+    """The links and communication settings of a simulated cluster.
 
     Attributes:
-        inside: the link between two processes of a node.
-        between: the link between two nodes; None: the cluster has one.
-        shared_card: all processes of a node share its network card, so their messages to other nodes queue there.
-        allreduce: ordered: as Anabranch's own on MPI, which adds in rank order. cheapest: as an MPI library, which
-            chooses by size. master: one rank gathers, adds and sends back.
-        add_bandwidth: bytes per second that a core adds in a reduction.
-        interface_latency: seconds that a call of the communicator itself takes on each rank.
-        retransmission: seconds after which a lost message is sent again; twice as long each further time.
-        retries: losses of one message in a row that its sender survives; after one more it counts as dead.
+        inside: Link between two processes on the same node.
+        between: Link between two nodes. It may be None if only one node is used.
+        shared_card: Whether the processes of a node share one NIC, at which their messages to other nodes queue.
+        allreduce: Allreduce algorithm to model. "ordered" is Anabranch's MPI implementation, which adds in rank order.
+            "cheapest" picks the fastest algorithm for each size, like an MPI library. With "master", one rank
+            gathers, adds and broadcasts.
+        add_bandwidth: Bytes per second that a core adds in a reduction.
+        interface_latency: Software overhead of a communicator call on each rank, in seconds.
+        retransmission: Seconds until a lost message is sent again. The delay doubles with each further loss.
+        retries: Maximum number of consecutive losses of one message. After one more, the sender counts as failed.
     """
 
     inside: Link
@@ -205,27 +217,29 @@ class Network:
 
     def __post_init__(self) -> None:
         checks.name("allreduce", self.allreduce, get_args(Allreduce))
-        checks.positive("the bandwidth of adding (add_bandwidth)", self.add_bandwidth, "bytes/s")
-        checks.at_least("the latency of a call (interface_latency)", self.interface_latency, 0, "s")
-        checks.at_least("the time to a retransmission", self.retransmission, 0, "s")
-        checks.at_least("the number of retries", self.retries, 0)
+        checks.positive("The reduction bandwidth (add_bandwidth)", self.add_bandwidth, "bytes/s")
+        checks.at_least("The overhead of a call (interface_latency)", self.interface_latency, 0, "s")
+        checks.at_least("The retransmission timeout", self.retransmission, 0, "s")
+        checks.at_least("The number of retries", self.retries, 0)
         if self.retries > MOST_RETRIES:
-            raise UsageError(f"the number of retries is {self.retries}: give {MOST_RETRIES} or less; TCP has 15.")
+            raise UsageError(f"The number of retries must be at most {MOST_RETRIES}, got {self.retries}. TCP uses 15.")
 
 
 @dataclass(frozen=True)
 class Speed:
-    """What one core needs for a training step: a sum, see `step_seconds`. Infinite speeds cost nothing.
+    """The throughput and fixed overheads of one core, from which `step_seconds` computes the time of a training step.
+
+    Work with an infinite throughput takes no time.
 
     Attributes:
-        flop_per_second: of the matrix products.
-        precision: of the arithmetic; None: any.
-        kind: of the objective; None: any.
-        activities_per_second: units whose activity is computed.
-        parameters_per_second: parameters that are read, and updated where the objective does that itself.
-        updates_per_second: parameters that an update rule updates apart from the objective.
-        step_seconds: whatever the sizes.
-        update_seconds: of an update apart from the objective, whatever the sizes.
+        flop_per_second: Matmul throughput.
+        precision: Precision to which this entry applies. None matches any.
+        kind: Kind of objective to which this entry applies. None matches any.
+        activities_per_second: Activations computed per second.
+        parameters_per_second: Parameters read per second, including their update if it is fused with the gradient.
+        updates_per_second: Parameters updated per second in a separate optimizer step.
+        step_seconds: Fixed overhead of a training step.
+        update_seconds: Fixed overhead of a separate optimizer step.
     """
 
     flop_per_second: float
@@ -242,21 +256,28 @@ class Speed:
             checks.name("precision", self.precision, get_args(Precision))
         if self.kind is not None:
             checks.name("kind of objective", self.kind, get_args(LoadKind))
-        checks.positive("the speed of matrix products (flop_per_second)", self.flop_per_second, "FLOP/s")
-        for what in ("activities", "parameters", "updates"):
-            checks.positive(f"the speed {what}_per_second", getattr(self, f"{what}_per_second"), f"{what}/s")
-        checks.at_least("the time of a step (step_seconds)", self.step_seconds, 0, "s")
-        checks.at_least("the time of an update (update_seconds)", self.update_seconds, 0, "s")
+        checks.positive("The matmul throughput (flop_per_second)", self.flop_per_second, "FLOP/s")
+        for item in ("activities", "parameters", "updates"):
+            checks.positive(f"The throughput {item}_per_second", getattr(self, f"{item}_per_second"), f"{item}/s")
+        checks.at_least("The overhead of a step (step_seconds)", self.step_seconds, 0, "s")
+        checks.at_least("The overhead of an update (update_seconds)", self.update_seconds, 0, "s")
+
+    @property
+    def activations_per_second(self) -> float:
+        """The number of activations that a core computes per second, stored as `activities_per_second`."""
+        return self.activities_per_second
 
 
 @dataclass(frozen=True)
 class AugmentationSpeed:
-    """What one core needs to augment a minibatch: a sum, see `augmentation_seconds`. Infinite speeds cost nothing.
+    """The image augmentation throughput of one core, from which `augmentation_seconds` computes the time of a batch.
+
+    Work with an infinite throughput takes no time.
 
     Attributes:
-        pixels_per_second: pixels that are looked up where they come from; turned, moved or mirrored is all the same.
-        elastic_pixels_per_second: pixels for which an elastic deformation is made, beside that.
-        batch_seconds: whatever the pictures.
+        pixels_per_second: Pixels resampled per second, which is the same for rotations, shifts and flips.
+        elastic_pixels_per_second: Pixels per second for the additional work of an elastic deformation.
+        batch_seconds: Fixed overhead per minibatch.
     """
 
     pixels_per_second: float
@@ -264,14 +285,21 @@ class AugmentationSpeed:
     batch_seconds: float = 0.0
 
     def __post_init__(self) -> None:
-        for what in ("pixels_per_second", "elastic_pixels_per_second"):
-            checks.positive(f"the speed of augmentation ({what})", getattr(self, what), "pixels/s")
-        checks.at_least("the time of an augmented minibatch (batch_seconds)", self.batch_seconds, 0, "s")
+        for option in ("pixels_per_second", "elastic_pixels_per_second"):
+            checks.positive(f"The augmentation throughput ({option})", getattr(self, option), "pixels/s")
+        checks.at_least("The augmentation overhead per minibatch (batch_seconds)", self.batch_seconds, 0, "s")
 
 
 @dataclass(frozen=True)
 class Measured:
-    """Measured seconds of one collective operation between so many ranks of one node, by its bytes a rank, rising."""
+    """Measured times of one collective operation among the ranks of a single node, for several message sizes.
+
+    Attributes:
+        operation: Name of the collective, such as "allreduce".
+        ranks: Number of ranks in the group.
+        bytes: Message sizes per rank, in increasing order.
+        seconds: Time of the operation for each size.
+    """
 
     operation: str
     ranks: int
@@ -279,32 +307,36 @@ class Measured:
     seconds: tuple[float, ...]
 
     def __post_init__(self) -> None:
-        checks.at_least(f"the number of ranks of a measured {self.operation}", self.ranks, 1)
+        checks.at_least(f"The number of ranks of a measured {self.operation}", self.ranks, 1)
         checks.together("sizes", self.bytes, f"times of a measured {self.operation}", self.seconds)
-        checks.rising(f"the bytes of a measured {self.operation}", self.bytes, 0)
+        checks.rising(f"The sizes (bytes) of a measured {self.operation}", self.bytes, 0)
         if not self.bytes:
-            raise UsageError(f"a measured {self.operation} has no bytes: give one size or more, or leave it out.")
+            raise UsageError(
+                f"The [[measured]] entry for {self.operation} has an empty 'bytes' list. Add at least one message "
+                "size, or remove the entry."
+            )
         for seconds in self.seconds:
-            checks.at_least(f"a time of a measured {self.operation}", seconds, 0, "s")
+            checks.at_least(f"Each time of a measured {self.operation}", seconds, 0, "s")
 
 
 @dataclass(frozen=True)
 class Cluster:
-    """Everything that a simulation must know of a cluster.
+    """The complete description of a simulated cluster. Use `load_cluster` to load a built-in one or a TOML file.
 
     Attributes:
-        name: for tables.
-        about: one or two sentences for people: what it stands for, where its figures come from.
-        nodes: the machines.
-        network: how they talk.
-        compute: how fast a core computes; the first entry that fits is taken, so the special ones come first.
-        stragglers: how workers are disturbed.
-        failures: what befalls them.
-        measured: collective operations inside a node, where they were measured; others follow from the links.
-        detection: seconds from a death until the others can know it.
-        supervision: seconds from a hang until a supervisor kills the process.
-        seed: of all chance in the laws above.
-        augmentation: how fast a core changes pictures; None: that takes no time.
+        name: Name shown in tables and reports.
+        about: Short description of the hardware and of the source of its values. It does not affect the simulation.
+        nodes: Number and size of the machines.
+        network: Links within and between nodes.
+        compute: Speeds of a core. The first entry that matches the precision and objective is used, so list specific
+            entries first.
+        stragglers: Straggler models that slow down workers.
+        failures: Faults to inject into workers.
+        measured: Measured times of collectives within a node. Other collectives are modeled from the links.
+        detection: Seconds until the other ranks can detect that a process has died.
+        supervision: Seconds until a supervisor kills a process that hangs.
+        seed: Seed for random stragglers and failures.
+        augmentation: Image augmentation speed of a core. With None, augmentation takes no virtual time.
     """
 
     name: str
@@ -321,14 +353,14 @@ class Cluster:
     augmentation: AugmentationSpeed | None = None
 
     def __post_init__(self) -> None:
-        checks.at_least("the time to the detection of a death", self.detection, 0, "s")
-        checks.at_least("the time to the supervisor's notice of a hang (supervision)", self.supervision, 0, "s")
+        checks.at_least("The time to detect a failed process (detection)", self.detection, 0, "s")
+        checks.at_least("The time to kill a hanging process (supervision)", self.supervision, 0, "s")
         for node in (node for law in self.stragglers for node in law.nodes):
             if node >= self.nodes.count:
                 raise UsageError(
-                    f"a law '{self._law_on(node)}' names node {node}, but the cluster has {self.nodes.count}, "
-                    f"from 0: give nodes up to {self.nodes.count - 1}."
+                    f"The straggler law '{self._find_law_for_node(node)}' lists node {node}, but the cluster's "
+                    f"node count is {self.nodes.count}. Use node indices from 0 to {self.nodes.count - 1}."
                 )
 
-    def _law_on(self, node: int) -> str:
+    def _find_law_for_node(self, node: int) -> str:
         return next(law.law for law in self.stragglers if node in law.nodes)

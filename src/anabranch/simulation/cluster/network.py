@@ -1,8 +1,13 @@
 """The cost of messages, windows and collectives on a simulated cluster.
 
-Collective operations are priced as a whole, from when their last rank has come, and take no notice of other traffic.
-But where each worker spans several ranks, groups with one rank of each average their parts at the same time, and share
-the cards of their nodes. Messages and one-sided operations queue at each other's cards and memories.
+A collective has a single cost, counted from the arrival of its last rank, and ignores other traffic. The exception is
+model parallelism: the data-parallel groups average their shards at the same time, and so share the NICs of their nodes.
+
+Messages and one-sided operations queue at NICs and at the target's memory. A message of n bytes occupies the sender's
+NIC for n / bandwidth seconds, reaches the receiver's NIC `latency` later, and occupies that NIC equally long (the gap
+of LogGP, Alexandrov et al. 1995). Switching is cut-through, so a message without contention takes latency +
+n / bandwidth (Hockney 1994). Messages to the same NIC queue there (incast). Messages within a node use no NIC and do
+not queue. Requests and replies without data cost only the latency.
 """
 
 from bisect import bisect_right
@@ -16,19 +21,12 @@ from anabranch.comm.costs import Price, Transfer
 from anabranch.simulation.cluster.collectives import Shape, Shapes, link_between, price
 from anabranch.simulation.cluster.description import Cluster, Link, Network
 
-# Messages and one-sided operations, one by one, over cards and memories that may be busy.
-#
-# A message of n bytes keeps its sender's card busy for n / bandwidth, comes to its target's card `latency` later, and
-# keeps that busy as long: the gap of LogGP (Alexandrov et al. 1995). Bytes flow through (cut-through), so that a
-# message alone takes latency + n / bandwidth (Hockney 1994). Messages to one card queue there (incast). Inside a node
-# there is no card and no queue. Requests and answers without data take latency alone.
-
 
 class Queue:
-    """Whoever comes first is served first, also if it made its booking later.
+    """The reserved time intervals of a resource, such as a NIC, that serves one transfer at a time.
 
-    A message books the target's card for a time that is still to come; a later call may come to that card before it,
-    and then takes a gap that is long enough. What is booked stays booked.
+    A message reserves the receiver's NIC for a future time. A message that is simulated later but arrives earlier uses
+    an earlier gap if one is long enough. Reservations are never moved.
     """
 
     def __init__(self) -> None:
@@ -36,32 +34,32 @@ class Queue:
         self._ends: list[float] = []
 
     def take(self, at: float, seconds: float) -> float:
-        """Book the first `seconds` that are free from `at` on, and return when they begin."""
-        place = bisect_right(self._ends, at)
+        """Reserve the first free interval of length `seconds` at or after time `at`, and return its start."""
+        index = bisect_right(self._ends, at)
         begin = at
-        while place < len(self._begins) and self._begins[place] < begin + seconds:
-            begin = self._ends[place]
-            place += 1
+        while index < len(self._begins) and self._begins[index] < begin + seconds:
+            begin = self._ends[index]
+            index += 1
         if seconds > 0:
-            self._book(place, begin, begin + seconds)
+            self._book(index, begin, begin + seconds)
         return begin
 
     def forget(self, now: float) -> None:
-        """Drop what is over: nobody will ask for a time before `now` again."""
-        over = bisect_right(self._ends, now)
-        del self._begins[:over], self._ends[:over]
+        """Drop the reservations that ended by `now`, because no later request can precede that time."""
+        expired = bisect_right(self._ends, now)
+        del self._begins[:expired], self._ends[:expired]
 
-    def _book(self, place: int, begin: float, end: float) -> None:
-        """Bookings that touch become one, so that a long queue is a short list."""
-        if place > 0 and self._ends[place - 1] == begin:
-            place -= 1
-            begin = self._begins[place]
-            del self._begins[place], self._ends[place]
-        if place < len(self._begins) and self._begins[place] == end:
-            end = self._ends[place]
-            del self._begins[place], self._ends[place]
-        self._begins.insert(place, begin)
-        self._ends.insert(place, end)
+    def _book(self, index: int, begin: float, end: float) -> None:
+        """Insert a reservation, and merge it with adjacent ones to keep the list short."""
+        if index > 0 and self._ends[index - 1] == begin:
+            index -= 1
+            begin = self._begins[index]
+            del self._begins[index], self._ends[index]
+        if index < len(self._begins) and self._begins[index] == end:
+            end = self._ends[index]
+            del self._begins[index], self._ends[index]
+        self._begins.insert(index, begin)
+        self._ends.insert(index, end)
 
 
 ANSWERED = frozenset({"get", "fetch_add"})
@@ -69,7 +67,7 @@ ADDING = frozenset({"accumulate", "get_accumulate", "fetch_add"})
 
 
 class Leg:
-    """One way of a message: when its first byte is sent and comes in, when its last one does, and what it queued."""
+    """The timing of a one-way transfer: when its first byte is sent and arrives, when it ends, and its queuing time."""
 
     __slots__ = ("came", "end", "queued", "sent")
 
@@ -81,7 +79,7 @@ class Leg:
 
 
 class NetworkState:
-    """The cards and memories of a cluster while a world runs."""
+    """The reservations of a cluster's NICs and window memories during a simulation."""
 
     def __init__(self, network: Network, node: Callable[[int], int]) -> None:
         self._network = network
@@ -91,31 +89,36 @@ class NetworkState:
         self._memories: defaultdict[int, Queue] = defaultdict(Queue)
 
     def message(self, size: int, source: int, to: int, now: float, ready: float) -> Transfer:
-        """From `source`, which asked at `now` and has the first byte at its card at `ready`, to the memory of `to`."""
-        leg = self._carry(size, source, to, now, ready)
+        """Simulate a message of `size` bytes that is posted at time `now` and can leave `source` at time `ready`."""
+        leg = self._transmit(size, source, to, now, ready)
         return _transfer(now, leg.queued, leg.end)
 
     def one_sided(self, operation: str, size: int, caller: int, owner: int, now: float, ready: float) -> Transfer:
-        """The owner's memory serves one operation at a time, each until its last byte is read, or written and added."""
+        """Simulate a one-sided operation by the rank `caller` on the window memory of the rank `owner`.
+
+        The memory serves one operation at a time, until its last byte has been read, or written and added.
+        """
         adding = size / self._network.add_bandwidth if operation in ADDING else 0.0
         if caller == owner:
-            return self._own(operation, size, owner, now, ready, adding)
+            return self._access_local_memory(operation, size, owner, now, ready, adding)
         link = self._link(caller, owner)
         serving = size / link.bandwidth + adding
         if operation == "get":
-            asked = ready + link.latency
-            read = self._serve(owner, now, asked, serving)
-            leg = self._carry(size, owner, caller, now, read)
-            return _transfer(now, (read - asked) + leg.queued, leg.end)
-        leg = self._carry(size, caller, owner, now, ready)
+            request_arrival = ready + link.latency
+            read = self._serve(owner, now, request_arrival, serving)
+            leg = self._transmit(size, owner, caller, now, read)
+            return _transfer(now, (read - request_arrival) + leg.queued, leg.end)
+        leg = self._transmit(size, caller, owner, now, ready)
         begin = self._serve(owner, now, leg.came, serving)
-        if operation == "get_accumulate":  # what was there before comes back
-            back = self._carry(size, owner, caller, now, begin + serving)
+        if operation == "get_accumulate":  # The previous contents are sent back.
+            back = self._transmit(size, owner, caller, now, begin + serving)
             return _transfer(now, leg.queued + (begin - leg.came) + back.queued, back.end)
-        answer = link.latency if operation in ANSWERED else 0.0
-        return _transfer(now, leg.queued + (begin - leg.came), begin + serving + answer)
+        reply_latency = link.latency if operation in ANSWERED else 0.0
+        return _transfer(now, leg.queued + (begin - leg.came), begin + serving + reply_latency)
 
-    def _own(self, operation: str, size: int, owner: int, now: float, ready: float, adding: float) -> Transfer:
+    def _access_local_memory(
+        self, operation: str, size: int, owner: int, now: float, ready: float, adding: float
+    ) -> Transfer:
         serving = adding if operation in ADDING else size / self._network.inside.bandwidth
         begin = self._serve(owner, now, ready, serving)
         return _transfer(now, begin - ready, begin + serving)
@@ -123,19 +126,19 @@ class NetworkState:
     def _serve(self, owner: int, now: float, at: float, seconds: float) -> float:
         return _take(self._memories[owner], now, at, seconds)
 
-    def _carry(self, size: int, source: int, to: int, now: float, ready: float) -> Leg:
+    def _transmit(self, size: int, source: int, to: int, now: float, ready: float) -> Leg:
         link = self._link(source, to)
         seconds = size / link.bandwidth
         if self._node(source) == self._node(to):
             return Leg(ready, ready, link.latency, ready + link.latency, seconds)
-        sent = _take(self._out[self._card(source)], now, ready, seconds)
-        came = _take(self._in[self._card(to)], now, sent + link.latency, seconds)
+        sent = _take(self._out[self._get_nic(source)], now, ready, seconds)
+        came = _take(self._in[self._get_nic(to)], now, sent + link.latency, seconds)
         return Leg(ready, sent, link.latency, came, seconds)
 
     def _link(self, source: int, to: int) -> Link:
         return self._network.inside if self._node(source) == self._node(to) else link_between(self._network)
 
-    def _card(self, rank: int) -> int:
+    def _get_nic(self, rank: int) -> int:
         return self._node(rank) if self._network.shared_card else rank
 
 
@@ -145,29 +148,29 @@ def _take(queue: Queue, now: float, at: float, seconds: float) -> float:
 
 
 def _transfer(now: float, queued: float, end: float) -> Transfer:
-    """What queued on the way, `queued` seconds in all, is said to have queued at first."""
-    return Transfer(min(now + queued, end), end)  # rounding must not let it begin after its end
+    """Create a `Transfer` that ends at `end`, with all `queued` seconds of queuing attributed to its start."""
+    return Transfer(min(now + queued, end), end)  # Rounding must not move the start past the end.
 
 
 Losses = Mapping[int, Sequence[tuple[float, float]]]
-"""Of a rank: times from which its next message is lost, and the seconds that this costs."""
+"""The message losses of each rank: the time from which its next message is lost, and the resulting delay."""
 
 
 class Pending:
-    """The losses that have not happened yet. Each strikes once: the first communication at or after its time."""
+    """Scheduled message losses that have not occurred yet. Each delays the first communication at or after its time."""
 
     def __init__(self, losses: Losses) -> None:
         rows = ((at, rank, delay) for rank, each in losses.items() for at, delay in each)
-        self._coming = sorted(rows, reverse=True)
+        self._upcoming = sorted(rows, reverse=True)
         self._due: dict[int, float] = {}
 
     def strike(self, ranks: Iterable[int], now: float) -> float:
-        """Seconds that are lost to a communication of `ranks` as of `now`.
+        """Consume the message losses of `ranks` that are due at time `now`, and return the resulting delay in seconds.
 
-        Losses of one rank follow each other; those of several are waited out at the same time.
+        The delays of one rank add up. The delays of different ranks overlap.
         """
-        while self._coming and self._coming[-1][0] <= now:
-            _, rank, delay = self._coming.pop()
+        while self._upcoming and self._upcoming[-1][0] <= now:
+            _, rank, delay = self._upcoming.pop()
             self._due[rank] = self._due.get(rank, 0.0) + delay
         if not self._due:
             return 0.0
@@ -175,39 +178,41 @@ class Pending:
 
 
 NO_LOSSES: Losses = MappingProxyType({})
-_MANY = 4096  # prices that are remembered; records to gather may have any size
+_MAX_CACHED_COSTS = 4096  # Bounds the cache, because gathered objects can have any size.
 
 
 class Places(Protocol):
-    """Where the ranks of a world are."""
+    """The assignment of ranks to nodes, as `NetworkCosts` needs it."""
 
     @property
     def nodes_used(self) -> int:
-        """Nodes with at least one rank."""
+        """The number of nodes with at least one rank."""
         ...
 
     @property
-    def most(self) -> int:
-        """Ranks on the fullest node."""
+    def max_per_node(self) -> int:
+        """The largest number of ranks on a node."""
         ...
 
     def node(self, rank: int) -> int:
-        """The node of `rank`."""
+        """Return the index of the node on which `rank` runs."""
         ...
 
 
 class NetworkCosts:
-    """See `anabranch.comm.costs.Costs`. All sizes are in bytes, all times in virtual seconds.
+    """The communication cost model of a cluster, for use with `SimulatedWorld`.
+
+    It implements `anabranch.comm.costs.Costs`. Sizes are in bytes, and times in virtual seconds.
 
     Args:
-        cluster: its network and its measurements.
-        placement: of the ranks.
-        losses: for each rank, times from which its next message, or collective operation, is lost, and what delay
-            that costs.
-        span: ranks of each worker.
+        cluster: The cluster, with its links and measured collectives.
+        placement: Assignment of ranks to nodes.
+        losses: Message losses of each rank, as (time, delay) pairs. Each delays the rank's first message or collective
+            at or after that time.
+        span: Model-parallel size, the number of ranks per worker.
 
     Raises:
-        UsageError: the ranks lie on several nodes, between which the cluster has no link.
+        UsageError: If the ranks are on several nodes and the cluster has no link between nodes.
     """
 
     def __init__(self, cluster: Cluster, placement: Places, losses: Losses = NO_LOSSES, span: int = 1) -> None:
@@ -217,28 +222,36 @@ class NetworkCosts:
         self.placement = placement
         self.losses = losses
         self.span = span
-        self._shared = sharing_cards(cluster, min(span, placement.most)) if span > 1 else cluster
+        self._shared = sharing_cards(cluster, min(span, placement.max_per_node)) if span > 1 else cluster
         self._prices: dict[tuple[str, int, Shape, bool], Price] = {}
 
     def links(self) -> "NetworkLinks":
-        """Idle links; they share what they remember of prices, and nothing else."""
+        """Create idle links for a new simulation. They share only the cache of collective costs with earlier links."""
         return NetworkLinks(self)
 
     def price(self, operation: str, size: int, shape: Shape, *, parts: bool = False) -> Price:
-        """Of a collective operation without losses: see `anabranch.simulation.cluster.collectives.price`.
+        """Return the cost of a collective on `size` bytes per rank, without message losses.
 
-        `parts` says that the group has one rank of each worker, and that others like it are at work, too.
+        Args:
+            operation: Name of the collective, such as "allreduce".
+            size: Bytes per rank.
+            shape: Layout of the group on nodes.
+            parts: Whether the group has one rank of each model-parallel worker. Such groups communicate at the same
+                time and share the NICs.
         """
         key = operation, size, shape, parts
-        if (known := self._prices.get(key)) is None:
-            if len(self._prices) >= _MANY:
+        if (cost := self._prices.get(key)) is None:
+            if len(self._prices) >= _MAX_CACHED_COSTS:
                 self._prices.clear()
-            known = self._prices[key] = price(self._shared if parts else self.cluster, operation, size, shape)
-        return known
+            cost = self._prices[key] = price(self._shared if parts else self.cluster, operation, size, shape)
+        return cost
 
 
 class NetworkLinks:
-    """See `anabranch.comm.costs.Links`."""
+    """The network of one running simulation, with its queues and pending message losses.
+
+    It implements `anabranch.comm.costs.Links`.
+    """
 
     def __init__(self, costs: NetworkCosts) -> None:
         self._costs = costs
@@ -249,18 +262,18 @@ class NetworkLinks:
         self._losses = Pending(costs.losses)
 
     def collective(self, operation: str, size: int, ranks: Sequence[int], now: float) -> Price:
-        """The price of `operation` for the group `ranks`, with the losses of its members that are due."""
-        parts = len(ranks) > 1 and ranks[1] - ranks[0] >= self._costs.span > 1
-        known = self._costs.price(operation, size, self._shapes.find(ranks), parts=parts)
-        lost = self._losses.strike(ranks, now) if len(ranks) > 1 else 0.0
-        return known._replace(seconds=known.seconds + lost) if lost else known
+        """Return the cost of the collective `operation` in the group `ranks`, including delays from lost messages."""
+        shares_nic = len(ranks) > 1 and ranks[1] - ranks[0] >= self._costs.span > 1
+        cost = self._costs.price(operation, size, self._shapes.find(ranks), parts=shares_nic)
+        delay = self._losses.strike(ranks, now) if len(ranks) > 1 else 0.0
+        return cost._replace(seconds=cost.seconds + delay) if delay else cost
 
     def same_node(self, one: int, other: int) -> bool:
-        """As they were placed."""
+        """Return whether two ranks run on the same node."""
         return self._node(one) == self._node(other)
 
     def transfer(self, operation: str, size: int, source: int, to: int, now: float) -> Transfer:
-        """Carry `size` bytes. A lost message leaves its sender as late as it is sent again."""
+        """Simulate a message or one-sided operation of `size` bytes. A lost message leaves when it is retransmitted."""
         ready = now + self._call + (self._losses.strike((source,), now) if source != to else 0.0)
         if operation == "send":
             return self._state.message(size, source, to, now, ready)
@@ -268,7 +281,7 @@ class NetworkLinks:
 
 
 def sharing_cards(cluster: Cluster, groups: int) -> Cluster:
-    """`cluster` as one of several groups of ranks sees it, whose messages leave each node at the same time."""
+    """Return `cluster` with its inter-node bandwidth divided among `groups` groups that share each node's NIC."""
     network = cluster.network
     if network.between is None or not network.shared_card:
         return cluster

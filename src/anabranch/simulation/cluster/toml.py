@@ -1,4 +1,4 @@
-"""Clusters as TOML files: those that Anabranch ships, and a user's own, which may be based on another."""
+"""Reading and writing cluster descriptions as TOML. A file can inherit from another cluster with `based_on`."""
 
 import tomllib
 from dataclasses import replace
@@ -11,30 +11,54 @@ import tomli_w
 from anabranch.errors import CheckpointError, UsageError, unknown_name
 from anabranch.simulation.cluster.collectives import OPERATIONS
 from anabranch.simulation.cluster.description import Cluster
+from anabranch.simulation.cluster.units import check_no_unit_strings
 from anabranch.utils.toml import dump_dataclass, load_dataclass, read_tables
 
 ENDING = ".toml"
-_IF_MISSING = 'add it, or take it from a shipped cluster with based_on, such as based_on = "ethernet-1g"'
-_SHIPPED = resources.files("anabranch.simulation.cluster") / "examples"
+_IF_MISSING = 'add it, or inherit it from a built-in cluster with based_on, such as based_on = "ethernet-1g"'
+_BUILTIN_DIRECTORY = resources.files("anabranch.simulation.cluster") / "examples"
 
 
 def shipped() -> list[str]:
-    """The names of the clusters that Anabranch ships."""
-    return sorted(entry.name.removesuffix(ENDING) for entry in _SHIPPED.iterdir() if entry.name.endswith(ENDING))
+    """Return the sorted names of the built-in clusters."""
+    return sorted(
+        entry.name.removesuffix(ENDING) for entry in _BUILTIN_DIRECTORY.iterdir() if entry.name.endswith(ENDING)
+    )
 
 
 def load_cluster(name_or_path: str) -> Cluster:
-    """The cluster that Anabranch ships under this name, or that a file ending in .toml describes.
+    """Load a built-in cluster by name, or a cluster description from a TOML file.
+
+    Args:
+        name_or_path: Name of a built-in cluster, such as "ethernet-1g", or a path that ends in ".toml". In a file,
+            times are in seconds and bandwidths in bytes per second. With `based_on = "ethernet-1g"`, a file needs
+            only the values that differ from that cluster.
 
     Raises:
-        UsageError: no such name or file, no TOML, or an option that is missing, does not exist or cannot be.
+        UsageError: If the name is unknown, the file is unreadable or not valid TOML, or an option is missing, unknown
+            or invalid.
+
+    Example:
+        >>> from dataclasses import replace
+        >>> from anabranch.cluster import Link, load_cluster
+        >>> cluster = load_cluster("ethernet-1g")
+        >>> cluster.nodes.count, cluster.nodes.cores
+        (64, 16)
+        >>> cluster.network.between
+        Link(latency=3e-05, bandwidth=117000000.0)
+
+        Clusters are frozen dataclasses. This copy has a 10 Gbit/s link between its nodes:
+
+        >>> link = Link(latency=20e-6, bandwidth=10e9 / 8)
+        >>> faster = replace(cluster, network=replace(cluster.network, between=link))
     """
     source, content, folder = _read(name_or_path, Path())
-    return from_tables(_merged(content, source, folder, ()), source)
+    return from_tables(_resolve_inheritance(content, source, folder, ()), source)
 
 
 def from_tables(content: dict[str, Any], source: str) -> Cluster:
-    """The cluster that complete tables describe, without `based_on`."""
+    """Create a cluster from parsed TOML in which `based_on` is already resolved. Errors name `source`."""
+    check_no_unit_strings(content, source)
     cluster = load_dataclass(Cluster, content, source, _IF_MISSING)
     for measured in cluster.measured:
         if measured.operation not in (known := ["allreduce", *OPERATIONS]):
@@ -43,75 +67,85 @@ def from_tables(content: dict[str, Any], source: str) -> Cluster:
 
 
 def to_toml(cluster: Cluster) -> str:
-    """`cluster` as a file, from which `load_cluster` makes the same again."""
+    """Return `cluster` as TOML text, which `load_cluster` reads back as an equal cluster."""
     content = dump_dataclass(cluster)
-    # As several lines for people; TOML would make \r\n the same as \n there.
+    # Multi-line strings are easier to read, but TOML normalizes \r\n to \n in them.
     return tomli_w.dumps(content, multiline_strings="\r" not in cluster.name + cluster.about)
 
 
 def is_kept(cluster: Cluster, path: Path, *, augmented: bool = True) -> bool:
-    """Whether the file that an earlier start has kept at `path`, made by `to_toml`, describes `cluster`.
+    """Return whether the cluster file that an earlier run saved at `path` describes `cluster`.
 
-    Without pictures that are `augmented`, their price does not matter.
+    If `augmented` is false, the run uses no augmentation, and the augmentation speed is not compared.
     """
     try:
         content = read_tables(path, "cluster")
     except UsageError as error:
-        raise _damaged(path) from error
+        raise _make_unreadable_error(path) from error
     return is_same(cluster, content, path, augmented=augmented)
 
 
 def is_same(cluster: Cluster, content: dict[str, Any], path: Path, *, augmented: bool = True) -> bool:
-    """Whether `content`, the complete tables that an earlier start has kept at `path`, describes `cluster`.
+    """Return whether the parsed TOML `content`, which an earlier run saved at `path`, describes `cluster`.
 
-    Clusters are compared, and not what is written of them: options that are newer than the file have their defaults.
-    What `about` tells people does not matter, nor does the price of augmentation where nothing is `augmented`.
+    The comparison is between `Cluster` objects, so options that are newer than the file take their defaults. `about`
+    is ignored. The augmentation speed is ignored if `augmented` is false.
     """
     try:
-        then = from_tables(content, str(path))
+        stored = from_tables(content, str(path))
     except (UsageError, TypeError) as error:
-        raise _damaged(path) from error
-    now = from_tables(
-        dump_dataclass(cluster), cluster.name
-    )  # a program may have made it of lists, where files make tuples
-    price = now.augmentation if augmented else then.augmentation
-    return replace(then, about="") == replace(now, about="", augmentation=price)
+        raise _make_unreadable_error(path) from error
+    # The round trip turns lists, which user code may have passed, into the tuples that files produce.
+    current = from_tables(dump_dataclass(cluster), cluster.name)
+    augmentation = current.augmentation if augmented else stored.augmentation
+    return replace(stored, about="") == replace(current, about="", augmentation=augmentation)
 
 
-def _damaged(path: Path) -> CheckpointError:
-    return CheckpointError(f"{path} cannot be read: begin anew in another folder, or delete {path.parent}.")
+def _make_unreadable_error(path: Path) -> CheckpointError:
+    return CheckpointError(
+        f"Cannot read the saved cluster in {path}. Start again in another directory, or delete {path.parent}."
+    )
 
 
 def _read(name: str, folder: Path) -> tuple[str, dict[str, Any], Path]:
-    """Where the description `name` is found, its tables, and the folder to which its own paths are relative."""
+    """Read a cluster by name or path. Return a label for errors, the parsed TOML and the base for relative paths."""
     if name.lower().endswith(ENDING):
         path = folder / name
         return str(path), read_tables(path, "cluster"), path.parent
     if name not in shipped():
         raise unknown_name("cluster", name, shipped())
-    text = (_SHIPPED / f"{name}{ENDING}").read_text(encoding="utf-8")
-    return f"the shipped cluster {name}", tomllib.loads(text), folder
+    text = (_BUILTIN_DIRECTORY / f"{name}{ENDING}").read_text(encoding="utf-8")
+    return f"the built-in cluster {name}", tomllib.loads(text), folder
 
 
-def _merged(content: dict[str, Any], source: str, folder: Path, users: tuple[str, ...]) -> dict[str, Any]:
-    """The tables `content` of `source`, over those that it is based on. `users` are the files that are based on it."""
+def _resolve_inheritance(
+    content: dict[str, Any], source: str, folder: Path, descendants: tuple[str, ...]
+) -> dict[str, Any]:
+    """Merge the parsed TOML `content` over the cluster that its `based_on` key names, recursively.
+
+    `descendants` lists the files that inherit from `source`, in order to detect cycles.
+    """
     base = content.pop("based_on", None)
     if base is None:
         return content
     if not isinstance(base, str):
-        raise UsageError(f'{source}: based_on = {base!r} must be a name or a path, such as "ethernet-1g".')
-    found, base_content, base_folder = _read(base, folder)
-    if found in (chain := (*users, source)):
-        raise UsageError(f"{source} is based on {base}, in a circle: let one of {', '.join(chain)} stand alone.")
-    below = _merged(base_content, found, base_folder, chain)
-    from_tables(below, found)  # so that a mistake is reported of the file in which it is
-    return _over(below, content)
+        raise UsageError(f'{source}: based_on must be a cluster name or a path, such as "ethernet-1g", got {base!r}.')
+    base_source, base_content, base_folder = _read(base, folder)
+    if base_source in (chain := (*descendants, source)):
+        raise UsageError(
+            f"{source} is based on {base}, which creates a cycle. Remove based_on from one of {', '.join(chain)}."
+        )
+    merged_base = _resolve_inheritance(base_content, base_source, base_folder, chain)
+    from_tables(
+        merged_base, base_source
+    )  # Validate the base on its own, so that an error names the file that contains it.
+    return _merge_tables(merged_base, content)
 
 
-def _over(below: dict[str, Any], above: dict[str, Any]) -> dict[str, Any]:
-    """`below`, with what `above` names changed: tables option by option, lists as a whole."""
-    both = dict(below)
-    for name, value in above.items():
-        old = below.get(name)
-        both[name] = _over(old, value) if isinstance(old, dict) and isinstance(value, dict) else value
-    return both
+def _merge_tables(base: dict[str, Any], overrides: dict[str, Any]) -> dict[str, Any]:
+    """Return `base` updated with `overrides`. Nested tables are merged key by key, and lists are replaced."""
+    merged = dict(base)
+    for name, value in overrides.items():
+        old = base.get(name)
+        merged[name] = _merge_tables(old, value) if isinstance(old, dict) and isinstance(value, dict) else value
+    return merged

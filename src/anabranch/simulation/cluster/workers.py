@@ -26,17 +26,17 @@ from anabranch.simulation.cluster.description import (
 
 @dataclass(frozen=True)
 class Load:
-    """What one training step of one worker asks of a core.
+    """The amount of computation in one training step of one worker.
 
     Attributes:
-        kind: of the objective.
-        parameters: of the model.
-        flop: of the matrix products, for one example.
-        activities: units whose activity is computed, for one example.
-        buffers: bytes of the model's running statistics and the like, which go with what is pushed to a server.
-        matrices: whose gradients can travel as vectors: where each begins in the flat weights, its rows and columns,
-            and how many vectors an example has.
-        shapes: of the parameters, for what compresses them as matrices.
+        kind: Kind of objective, which selects the entry of `Cluster.compute`.
+        parameters: Number of model parameters.
+        flop: Matmul FLOPs per example.
+        activities: Number of activations computed per example.
+        buffers: Bytes of the model's buffers, such as running statistics, which are sent with each push to a server.
+        matrices: Weight matrices whose gradients can be sent as sufficient factors. Each is a tuple of its offset in
+            the flat weights, its rows, its columns, and the number of factor pairs per example.
+        shapes: Shapes of the parameters, for compression methods that treat them as matrices.
     """
 
     kind: LoadKind
@@ -47,68 +47,74 @@ class Load:
     matrices: tuple[tuple[int, int, int, int], ...] = ()
     shapes: tuple[tuple[int, ...], ...] = field(default=(), compare=False)
 
+    @property
+    def activations(self) -> int:
+        """The number of activations computed per example, stored as `activities`."""
+        return self.activities
+
 
 def step_seconds(compute: Sequence[Speed], load: Load, batch: int, precision: Precision, *, fused: bool) -> float:
-    """Seconds of an undisturbed core for a step of `batch` examples.
+    """Return the seconds that one core needs for a training step on `batch` examples, without any slowdown.
 
-    With P parameters these are `step_seconds + P / parameters_per_second`, for each example `flop / flop_per_second +
-    activities / activities_per_second`, and `update_seconds + P / updates_per_second` if the update comes apart. So the
-    examples a second rise with the batch, as b / (a + c b).
+    With P parameters, a step costs `step_seconds + P / parameters_per_second`, plus `flop / flop_per_second +
+    activations / activations_per_second` per example. A separate optimizer step adds `update_seconds + P /
+    updates_per_second`. Throughput therefore grows with the batch size b as b / (a + c b).
 
     Args:
-        compute: the cluster's speeds; the first that fits is taken.
-        load: what the step asks.
-        batch: examples.
-        precision: of the arithmetic.
-        fused: whether the objective updates the weights itself, with the gradient.
+        compute: Speeds of the cluster. The first entry that matches the objective and precision is used.
+        load: Amount of computation in the step.
+        batch: Number of examples.
+        precision: Precision of the computation.
+        fused: Whether the objective updates the weights while it computes the gradient.
 
     Raises:
-        UsageError: no speed fits.
+        UsageError: If no entry of `compute` matches.
     """
     speed = fitting(compute, load.kind, precision)
-    once = speed.step_seconds + load.parameters / speed.parameters_per_second
-    each = load.flop / speed.flop_per_second + load.activities / speed.activities_per_second
+    fixed = speed.step_seconds + load.parameters / speed.parameters_per_second
+    per_example = load.flop / speed.flop_per_second + load.activations / speed.activations_per_second
     update = 0.0 if fused else speed.update_seconds + load.parameters / speed.updates_per_second
-    return once + batch * each + update
+    return fixed + batch * per_example + update
 
 
 def update_seconds(compute: Sequence[Speed], load: Load, weights: int, precision: Precision) -> float:
-    """Seconds of an undisturbed core for updating `weights` with a gradient that has come from elsewhere.
+    """Return the seconds that one core needs to apply a received gradient to `weights` parameters.
 
     Raises:
-        UsageError: no speed fits.
+        UsageError: If no entry of `compute` matches the objective and precision.
     """
     speed = fitting(compute, load.kind, precision)
     return speed.update_seconds + weights / speed.updates_per_second
 
 
 def augmentation_seconds(speed: AugmentationSpeed, pixels: int, batch: int, *, elastic: bool) -> float:
-    """Seconds of an undisturbed core for augmenting `batch` pictures of so many `pixels` each, `elastic` or not.
+    """Return the seconds that one core needs to augment `batch` images of `pixels` pixels each.
 
-    Within 20 % for pictures of 8 x 8 to 96 x 96, grey or in colour. Larger ones take longer, those of 224 x 224 up to
-    2.7 times: they leave a core's caches, and the noise that deforms them is smoothed along whole rows and columns.
+    `elastic` adds the cost of an elastic deformation. The estimate is within 20% for grayscale and color images from
+    8 x 8 to 96 x 96. Larger images take longer than estimated, up to 2.7 times at 224 x 224, because they exceed a
+    core's caches and the deformation noise is smoothed along entire rows and columns.
     """
-    each = 1 / speed.pixels_per_second + (1 / speed.elastic_pixels_per_second if elastic else 0.0)
-    return speed.batch_seconds + batch * pixels * each
+    per_pixel = 1 / speed.pixels_per_second + (1 / speed.elastic_pixels_per_second if elastic else 0.0)
+    return speed.batch_seconds + batch * pixels * per_pixel
 
 
 def fitting(compute: Sequence[Speed], kind: LoadKind, precision: Precision) -> Speed:
-    """The first of the speeds that holds for such an objective in such arithmetic."""
+    """Return the first entry of `compute` that applies to the given kind of objective and precision."""
     for speed in compute:
         if speed.precision in (None, precision) and speed.kind in (None, kind):
             return speed
     raise UsageError(
-        f"the cluster does not say how fast it computes {kind} in {precision}: add an entry [[compute]] to its file "
-        f'with precision = "{precision}" and kind = "{kind}", or without either, for any.'
+        f"The cluster has no compute speed for {kind} training in {precision}. Add a [[compute]] entry to its file "
+        f'with precision = "{precision}" and kind = "{kind}", or omit both keys to match any.'
     )
 
 
 def slowdown(nodes: Nodes, processes: int) -> float:
-    """By which factor each of `processes` on one node computes more slowly than alone.
+    """Return the factor by which computation slows down when `processes` processes share one node.
 
-    Between the measured numbers it is linear; one process alone has factor 1 unless it was measured too. Beyond the
-    last measured number its factor holds while there are cores. Processes beyond those (or beyond the last measured
-    number, whose factor includes it) share what there is: with twice as many each takes twice as long.
+    The factor is interpolated linearly between the measured process counts. A single process has factor 1 unless it
+    was measured. Above the largest measured count, the last factor holds while there are free cores. Beyond both that
+    count and the number of cores, the factor grows in proportion to the number of processes.
     """
     counts, factors = nodes.processes, nodes.slowdown
     if not counts or counts[0] > 1:
@@ -118,62 +124,72 @@ def slowdown(nodes: Nodes, processes: int) -> float:
     right = bisect_left(counts, processes)
     if counts[right] == processes:
         return factors[right]
-    part = (processes - counts[right - 1]) / (counts[right] - counts[right - 1])
-    return factors[right - 1] + part * (factors[right] - factors[right - 1])
+    fraction = (processes - counts[right - 1]) / (counts[right] - counts[right - 1])
+    return factors[right - 1] + fraction * (factors[right] - factors[right - 1])
 
 
 _FAILURE_STREAM, _ABSENT = int.from_bytes(b"failure"), int.from_bytes(b"absent")
 Spell = tuple[float, float, float]
-"""From when until when, in seconds, and by which factor a worker computes more slowly."""
+"""A period in which a worker is slow: its start and end in seconds, and the slowdown factor."""
 
 
-def fates(cluster: Cluster, workers: int) -> dict[int, Fate]:
-    """When the processes stop that do, and when the others can know; the earliest failure of each worker counts."""
-    found: dict[int, Fate] = {}
-    for failure, rank, at in _occurring(cluster, workers):
-        delay = _until_noticed(cluster, failure)
-        if delay is not None and (rank not in found or at < found[rank].stops):
-            found[rank] = Fate(at, at + delay)
-    return found
+def schedule_failures(cluster: Cluster, workers: int) -> dict[int, Fate]:
+    """Return, for each rank that fails permanently, when it stops and when the other ranks can detect the failure.
 
-
-def losses(cluster: Cluster, workers: int) -> dict[int, list[tuple[float, float]]]:
-    """For each worker the seconds from which on its next message is lost, and the delay that this costs.
-
-    Each further loss of the same message doubles the time until it is sent again, as TCP does (RFC 6298, section 5.5).
+    If `cluster.failures` has several fatal failures for one of the `workers` ranks, the earliest one is used.
     """
-    found: dict[int, list[tuple[float, float]]] = {}
-    for failure, rank, at in _occurring(cluster, workers):
+    schedule: dict[int, Fate] = {}
+    for failure, rank, at in _iter_failures(cluster, workers):
+        delay = _get_detection_delay(cluster, failure)
+        if delay is not None and (rank not in schedule or at < schedule[rank].stops):
+            schedule[rank] = Fate(at, at + delay)
+    return schedule
+
+
+def schedule_message_losses(cluster: Cluster, workers: int) -> dict[int, list[tuple[float, float]]]:
+    """Return the message losses of each rank as sorted (time, delay) pairs in seconds.
+
+    The first message that the rank sends at or after `time` arrives `delay` seconds late. Each further loss of the
+    same message doubles the retransmission timeout, as in TCP (RFC 6298, section 5.5).
+    """
+    schedule: dict[int, list[tuple[float, float]]] = {}
+    for failure, rank, at in _iter_failures(cluster, workers):
         if failure.kind == "lose" and failure.times <= cluster.network.retries:
-            found.setdefault(rank, []).append((at, _delay(cluster, failure.times)))
-    return {rank: sorted(each) for rank, each in found.items()}
+            schedule.setdefault(rank, []).append((at, _retransmission_delay(cluster, failure.times)))
+    return {rank: sorted(events) for rank, events in schedule.items()}
+
+
+fates = schedule_failures  # deprecated
+losses = schedule_message_losses  # deprecated
 
 
 def slow_spells(cluster: Cluster, workers: int, rank: int) -> list[Spell]:
-    """When the worker `rank` computes more slowly."""
-    found = _occurring(cluster, workers, only=rank)
-    return [(at, at + failure.seconds, failure.factor) for failure, _, at in found if failure.kind == "slow"]
+    """Return the periods in which a "slow" failure slows down the worker `rank`."""
+    events = _iter_failures(cluster, workers, only=rank)
+    return [(at, at + failure.seconds, failure.factor) for failure, _, at in events if failure.kind == "slow"]
 
 
 def absences(cluster: Cluster, workers: int, rank: int, checkpoints: float) -> list[Spell]:
-    """When the worker `rank` brings nothing forward: it is away, or repeats what was done since the last checkpoint.
+    """Return the periods in which the worker `rank` makes no progress because of a "leave" failure.
 
-    These come every so many seconds; 0 where the others go on, so that nothing is repeated.
+    A period includes the time to repeat the work since the last checkpoint. `checkpoints` is the checkpoint interval
+    in seconds, or 0 if the other workers continue and no work is repeated.
     """
-    found, chance = [], numpy_generator(_ABSENT, cluster.seed, rank)
-    for failure, _, at in _occurring(cluster, workers, only=rank):
+    periods, rng = [], numpy_generator(_ABSENT, cluster.seed, rank)
+    for failure, _, at in _iter_failures(cluster, workers, only=rank):
         if failure.kind == "leave":
-            away = failure.seconds if failure.mean is None else float(chance.exponential(failure.seconds))
-            found.append((at, at + away + (at % checkpoints if checkpoints else 0.0), math.inf))
-    return found
+            away = failure.seconds if failure.mean is None else float(rng.exponential(failure.seconds))
+            periods.append((at, at + away + (at % checkpoints if checkpoints else 0.0), math.inf))
+    return periods
 
 
-def _occurring(cluster: Cluster, workers: int, only: int | None = None) -> Iterator[tuple[Failure, int, float]]:
-    """Each failure with the worker that it befalls, and when."""
+def _iter_failures(cluster: Cluster, workers: int, only: int | None = None) -> Iterator[tuple[Failure, int, float]]:
+    """Yield (failure, rank, time) for each configured failure and each rank that it affects."""
     for number, failure in enumerate(cluster.failures):
-        candidates = range(workers) if only is None else [only]  # not all, where each of thousands asks for itself
-        whom = candidates if failure.rank is None else [rank for rank in [failure.rank] if rank in candidates]
-        for rank in whom:
+        # With thousands of ranks that each ask for their own failures, scanning all ranks would be quadratic.
+        candidates = range(workers) if only is None else [only]
+        affected = candidates if failure.rank is None else [rank for rank in [failure.rank] if rank in candidates]
+        for rank in affected:
             at = failure.at
             if at is None:
                 at = float(
@@ -182,34 +198,34 @@ def _occurring(cluster: Cluster, workers: int, only: int | None = None) -> Itera
             yield failure, rank, at
 
 
-def _until_noticed(cluster: Cluster, failure: Failure) -> float | None:
-    """Seconds from the end of a process until the others can know of it; None: the process goes on."""
+def _get_detection_delay(cluster: Cluster, failure: Failure) -> float | None:
+    """Return the seconds until other ranks can detect a fatal failure, or None if the failure is not fatal."""
     match failure.kind:
         case "die":
             return cluster.detection
         case "hang":
             return cluster.supervision
         case "lose" if failure.times > cluster.network.retries:
-            return _delay(cluster, cluster.network.retries)
+            return _retransmission_delay(cluster, cluster.network.retries)
         case _:
             return None
 
 
-def _delay(cluster: Cluster, times: int) -> float:
+def _retransmission_delay(cluster: Cluster, times: int) -> float:
     return cluster.network.retransmission * float(2**times - 1)
 
 
 @dataclass(frozen=True)
 class Placement:
-    """Blocks: the first ranks on node 0, the next on node 1, and so on, as `mpirun` does.
+    """The assignment of ranks to nodes in consecutive blocks, as `mpirun` makes it: node 0 is filled first.
 
     Attributes:
-        nodes: the machines.
-        workers: how many there are to place.
-        per_node: workers on each node. None: as many as it has cores, or, if they do not fit so, evenly more.
+        nodes: The machines of the cluster.
+        workers: Number of ranks to place.
+        per_node: Number of ranks on each node. Default: one per core, or evenly more if the cluster has too few cores.
 
     Raises:
-        UsageError: fewer than one worker, or more than fit with `per_node`.
+        UsageError: If `workers` or `per_node` is less than 1, or the workers do not fit with `per_node` on each node.
     """
 
     nodes: Nodes
@@ -217,60 +233,68 @@ class Placement:
     per_node: int | None = None
 
     def __post_init__(self) -> None:
-        checks.at_least("the number of workers", self.workers, 1)
+        checks.at_least("The number of workers", self.workers, 1)
         if self.per_node is None:
             return
-        checks.at_least("the number of workers on each node", self.per_node, 1)
-        count, room = self.nodes.count, self.per_node * self.nodes.count
-        if self.workers > room:
+        checks.at_least("The number of workers per node", self.per_node, 1)
+        count, capacity = self.nodes.count, self.per_node * self.nodes.count
+        if self.workers > capacity:
             raise UsageError(
-                f"{self.workers} processes do not fit: {self.per_node} on each of {count} nodes are {room}; "
-                f"take fewer workers, or {-(-self.workers // count)} or more on each node."
+                f"{self.workers} processes do not fit on the cluster: {count} nodes with {self.per_node} each hold "
+                f"{capacity}. Use fewer workers, or at least {-(-self.workers // count)} per node."
             )
 
     @cached_property
-    def full(self) -> int:
-        """Workers on a full node."""
+    def node_capacity(self) -> int:
+        """The number of workers on a completely filled node."""
         if self.per_node is not None:
             return self.per_node
         return max(self.nodes.cores, -(-self.workers // self.nodes.count))
 
+    @property
+    def full(self) -> int:  # deprecated
+        """The number of workers on a completely filled node. Deprecated alias of `node_capacity`."""
+        return self.node_capacity
+
     def node(self, rank: int) -> int:
-        """The node of `rank`."""
-        return rank // self.full
+        """Return the index of the node on which `rank` runs."""
+        return rank // self.node_capacity
 
     def on_node(self, rank: int) -> int:
-        """Number of workers on the node of `rank`, with itself."""
-        return min(self.full, self.workers - self.node(rank) * self.full)
+        """Return the number of workers on the same node as `rank`, including `rank` itself."""
+        return min(self.node_capacity, self.workers - self.node(rank) * self.node_capacity)
 
     @property
     def nodes_used(self) -> int:
-        """Nodes with at least one worker."""
-        return -(-self.workers // self.full)
+        """The number of nodes with at least one worker."""
+        return -(-self.workers // self.node_capacity)
 
     @property
-    def most(self) -> int:
+    def max_per_node(self) -> int:
         """The largest number of workers on a node."""
-        return min(self.full, self.workers)
+        return min(self.node_capacity, self.workers)
+
+    most = max_per_node  # deprecated
 
     @property
     def oversubscribed(self) -> bool:
         """Whether some node has more workers than cores."""
-        return self.most > self.nodes.cores
+        return self.max_per_node > self.nodes.cores
 
 
 _STREAM = int.from_bytes(b"pace")
 
 
 class Pace:
-    """Stretches the time that a worker computes.
+    """The speed model of one simulated worker, which adds contention, stragglers and pauses to its computation time.
 
     Args:
-        cluster: whose laws disturb it.
-        placement: who sits where.
-        rank: which worker.
-        busy: ranks that compute at the same time, of which those on its node slow it down; all unless given.
-        checkpoints: as of `absences`.
+        cluster: The cluster, with its straggler models and failures.
+        placement: Assignment of ranks to nodes.
+        rank: Rank of the worker.
+        busy: Ranks that compute at the same time. The ones on the worker's node slow it down. Default: all ranks.
+        checkpoints: Checkpoint interval in seconds. A worker that leaves and returns repeats the work since the last
+            checkpoint. With 0, no work is repeated.
     """
 
     def __init__(
@@ -282,10 +306,10 @@ class Pace:
         checkpoints: float = 0.0,
     ) -> None:
         node = placement.node(rank)
-        beside = placement.on_node(rank) if busy is None else sum(placement.node(other) == node for other in busy)
+        busy_on_node = placement.on_node(rank) if busy is None else sum(placement.node(other) == node for other in busy)
         laws = [law for law in cluster.stragglers if law.concerns(rank, node)]
-        self._constant = slowdown(cluster.nodes, beside) * math.prod(law.factor for law in laws)
-        # Log-normal factors multiply to one whose logarithm has the sum of their variances.
+        self._constant = slowdown(cluster.nodes, busy_on_node) * math.prod(law.factor for law in laws)
+        # A product of log-normal factors is log-normal, and the variances of their logarithms add up.
         self._sigma = math.sqrt(sum(law.sigma**2 for law in laws))
         self._pauses = [law for law in laws if law.law == "pauses"]
         self._next: list[float] = []
@@ -296,24 +320,24 @@ class Pace:
         self.start(0, 0.0)
 
     def start(self, seed: int, now: float) -> None:
-        """Make all chance from `now` on, in seconds, a function of `seed`, the cluster's seed and the rank alone."""
+        """Reseed the random slowdowns from virtual time `now`, using only `seed`, the cluster's seed and the rank."""
         if self._sigma or self._pauses:
             self._chance = numpy_generator(_STREAM, self._seed, seed, self._rank)
-            self._next = [now + self._gap(law) for law in self._pauses]
+            self._next = [now + self._draw_pause_interval(law) for law in self._pauses]
 
     def stretch(self, seconds: float, now: float) -> float:
-        """How long `seconds` of an undisturbed core take this worker from `now` on."""
+        """Return how long this worker takes, starting at virtual time `now`, for `seconds` of nominal computation."""
         seconds *= self._constant
         if self._sigma:
-            seconds *= math.exp(self._sigma * self._chance.standard_normal() - self._sigma**2 / 2)  # of mean 1
+            seconds *= math.exp(self._sigma * self._chance.standard_normal() - self._sigma**2 / 2)  # mean 1
         if self._spells:
-            seconds = self._through_spells(seconds, now)
+            seconds = self._apply_slow_periods(seconds, now)
         for number, law in enumerate(self._pauses):
-            seconds = self._through_pauses(seconds, now, number, law)
+            seconds = self._apply_pauses(seconds, now, number, law)
         return seconds
 
-    def _through_spells(self, seconds: float, now: float) -> float:
-        """A spell that begins or ends on the way counts for its part."""
+    def _apply_slow_periods(self, seconds: float, now: float) -> float:
+        """Return the duration of `seconds` of work from `now`, slowing only the parts that overlap a slow period."""
         edges = sorted({edge for begin, end, _ in self._spells for edge in (begin, end) if now < edge < math.inf})
         at, left, spent = now, seconds, 0.0
         for edge in [*edges, math.inf]:
@@ -323,15 +347,15 @@ class Pace:
             left -= (edge - at) / factor
             spent += edge - at
             at = edge
-        raise AssertionError("time has no end")
+        raise AssertionError("Unreachable: the last interval is infinite, so the remaining work always fits in it.")
 
-    def _through_pauses(self, seconds: float, now: float, number: int, law: Straggling) -> float:
-        """The worker stands still in every pause on the way, and in what is left of one that began while it waited."""
+    def _apply_pauses(self, seconds: float, now: float, number: int, law: Straggling) -> float:
+        """Add the pauses that overlap `seconds` of work from `now`, including the rest of a pause in progress."""
         while (begin := self._next[number]) < now + seconds:
             seconds += max(0.0, begin + law.seconds - max(begin, now))
-            self._next[number] += law.seconds + self._gap(law)
+            self._next[number] += law.seconds + self._draw_pause_interval(law)
         return seconds
 
-    def _gap(self, law: Straggling) -> float:
-        """From the end of a pause to the next, so that they begin every `every` seconds on average."""
+    def _draw_pause_interval(self, law: Straggling) -> float:
+        """Draw the time from the end of one pause to the next, so that pauses start every `law.every` s on average."""
         return float(self._chance.exponential(law.every - law.seconds))
