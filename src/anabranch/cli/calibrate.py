@@ -1,4 +1,4 @@
-"""`anabranch calibrate`: this machine's computing and its MPI, measured and written as a cluster file."""
+"""`anabranch calibrate`: measure this machine's compute and MPI performance, and write a cluster file."""
 
 import os
 import tempfile
@@ -31,40 +31,44 @@ from anabranch.utils.launch_info import own_rank, started_ranks
 from anabranch.utils.output import print_line
 
 DESCRIPTION = """\
-Measure how fast this machine trains and how fast its ranks talk, and write that as a cluster file for
-`anabranch simulate --cluster FILE.toml`. It takes two minutes; nothing else should run meanwhile.
+Measure this machine's training speed and MPI communication.
 
-  anabranch calibrate                          this machine: one process, then 2 ranks, then more ranks than cores
-  anabranch calibrate --quick                  coarser, in some seconds
-  mpirun -n 8 anabranch calibrate              the ranks that mpirun or srun started, on one node or several
+  The result is a cluster file for `anabranch simulate --cluster FILE.toml`.
+  Measuring takes about two minutes and needs an idle machine.
+
+Measure one process, then 2 ranks, then more ranks than cores:
+  anabranch calibrate
+
+Measure coarsely, in a few seconds:
+  anabranch calibrate --quick
+
+Measure the ranks that mpirun or srun starts, on one or more nodes:
+  mpirun -n 8 anabranch calibrate
 """
-IDLE = 0.5  # load average up to which a machine counts as idle
+IDLE_LOAD = 0.5  # Highest load average at which the machine counts as idle.
 
 
 @dataclass(frozen=True)
 class CalibrateArguments:
-    """All options of `anabranch calibrate`."""
+    """Options of `anabranch calibrate`."""
 
     out: Annotated[str, tyro.conf.arg(metavar="FILE.toml")] = "cluster.toml"
-    """The file to write."""
+    """Cluster file to write."""
     overwrite: bool = False
     """Replace the file if it exists."""
     ranks: Annotated[str | None, tyro.conf.arg(metavar="LIST")] = None
-    """Numbers of MPI ranks to measure; 2 and twice the cores unless given, with --quick 2. Not under mpirun or srun."""
+    """Comma-separated numbers of MPI ranks to measure. Not allowed under mpirun or srun.
+    Default: 2 and twice the number of cores, or only 2 with --quick."""
     name: str | None = None
-    """Of the cluster, in tables; the file's name unless given."""
+    """Name of the cluster in result tables. Default: the file name."""
     quick: bool = False
-    """Measure coarsely, in some seconds."""
+    """Measure coarsely, in a few seconds."""
     findings: Annotated[str | None, tyro.conf.arg(metavar="FILE.json")] = None
-    """Write only what these ranks take to talk: for the command that has started them."""
+    """Internal: measure only communication and write it to this file, for the command that launched these ranks."""
 
 
 def main(arguments: Sequence[str]) -> int:
-    """Run the command; return the exit code.
-
-    Raises:
-        AnabranchError: every foreseen failure.
-    """
+    """Run `anabranch calibrate` with the command-line `arguments` and return the exit code."""
     options = tyro.cli(
         CalibrateArguments,
         args=arguments,
@@ -72,56 +76,54 @@ def main(arguments: Sequence[str]) -> int:
         description=DESCRIPTION,
         console_outputs=own_rank() == 0,
     )
-    counts = _checked(options)
+    counts = _check_options(options)
     torch.set_num_threads(1)
-    how = COARSE if options.quick else THOROUGH
+    thoroughness = COARSE if options.quick else THOROUGH
     if started_ranks():
-        from anabranch.comm.mpi import world as mpi_world  # starts MPI: only where it is wanted
+        from anabranch.comm.mpi import world as mpi_world  # Imported late, because the import initializes MPI.
 
-        return _as_rank(options, how, mpi_world.join(started_ranks()))
-    return _alone(options, how, counts)
+        return _calibrate_as_rank(options, thoroughness, mpi_world.join(started_ranks()))
+    return _calibrate_standalone(options, thoroughness, counts)
 
 
-def _checked(options: CalibrateArguments) -> list[int]:
-    """The numbers of ranks to start."""
+def _check_options(options: CalibrateArguments) -> list[int]:
+    """Validate the options, create the output directory, and return the rank counts to measure."""
     path, started = Path(options.out), started_ranks()
     check_named("--out", path)
     if options.findings is not None and not started:
-        raise UsageError("--findings is for ranks that were started: leave it out, or start them with mpirun or srun.")
+        raise UsageError("--findings only works under mpirun or srun. Remove it, or use one of these launchers.")
     if path.suffix.lower() != ".toml":
-        raise UsageError(
-            f"a cluster file ends in .toml, which {path} does not: use --out {quoted(path.with_suffix('.toml'))}."
-        )
+        raise UsageError(f"The cluster file {path} must end in .toml. Use --out {quoted(path.with_suffix('.toml'))}.")
     if started and options.ranks is not None:
-        raise UsageError(f"{started} ranks were started, and these are measured: leave --ranks out.")
+        raise UsageError(
+            f"--ranks cannot be used under a launcher, whose {started} ranks are measured. Remove --ranks."
+        )
     if options.findings is None and path.exists() and not options.overwrite:
-        raise UsageError(f"{path} exists: use --overwrite to replace it, or another --out.")
-    counts = _counts(options)
+        raise UsageError(f"{path} already exists. Add --overwrite to replace it, or choose another --out.")
+    counts = _parse_rank_counts(options)
     make_writable_folder(path.parent)
     return counts
 
 
-def _counts(options: CalibrateArguments) -> list[int]:
+def _parse_rank_counts(options: CalibrateArguments) -> list[int]:
     if options.ranks is None:
         return [2] if options.quick or cores() < 2 else [2, 2 * cores()]
     parts = [part.strip() for part in options.ranks.split(",")]
     if not all(part.isascii() and part.isdigit() and int(part) > 1 for part in parts):
-        raise UsageError(
-            f"'{options.ranks}' is no list of numbers of ranks: write numbers of 2 or more with commas, as in 2,4."
-        )
+        raise UsageError(f"Invalid --ranks '{options.ranks}'. Pass comma-separated integers of 2 or more, as in 2,4.")
     return sorted({int(part) for part in parts})
 
 
-def _alone(options: CalibrateArguments, how: Thoroughness, counts: Sequence[int]) -> int:
-    """Compute here, and have mpirun start the ranks that talk."""
-    if (load := os.getloadavg()[0]) > IDLE:
-        print_line(f"the load of this machine is {load:.1f}: what else runs now makes the figures worse")
+def _calibrate_standalone(options: CalibrateArguments, thoroughness: Thoroughness, counts: Sequence[int]) -> int:
+    """Measure compute speed in this process, then launch mpirun for each rank count to measure communication."""
+    if (load := os.getloadavg()[0]) > IDLE_LOAD:
+        print_line(f"load average is {load:.1f}: other processes will distort the measurements")
     if options.ranks is not None:
-        find_mpirun()  # refuses now, not when computing was measured
+        find_mpirun()  # Fail now rather than after the compute measurements.
     elif not _has_mpi():
         counts = []
     watch = LoadWatch()
-    computed = SimulatedWorld(1).run(lambda comm: measure_computation(how, comm))[0]
+    computed = SimulatedWorld(1).run(lambda comm: measure_computation(thoroughness, comm))[0]
     measurements = []
     with tempfile.TemporaryDirectory(prefix="anabranch-") as folder:
         for ranks in counts:
@@ -132,21 +134,23 @@ def _alone(options: CalibrateArguments, how: Thoroughness, counts: Sequence[int]
             if code:
                 return code
             measurements.append(Measurements.read(path))
-    _conclude(options, computed, measurements, watch.share())
+    _write_results(options, computed, measurements, watch.share())
     return 0
 
 
-def _as_rank(options: CalibrateArguments, how: Thoroughness, comm: Communicator) -> int:
-    """Measure as one of the ranks that mpirun or srun has started."""
-    computed, watch, others = None, LoadWatch(), 0.0
+def _calibrate_as_rank(options: CalibrateArguments, thoroughness: Thoroughness, comm: Communicator) -> int:
+    """Run the measurements as one of the ranks that mpirun or srun started."""
+    computed, watch, background_load = None, LoadWatch(), 0.0
     if options.findings is None:
-        computed = while_others_rest(comm, [0], lambda: measure_computation(how, comm))
-        others = watch.share()  # before the other ranks compute, which are no children of this one
-    measurements = measure_communication(how, comm)
+        computed = while_others_rest(comm, [0], lambda: measure_computation(thoroughness, comm))
+        background_load = (
+            watch.share()
+        )  # Read this before the other ranks compute, or they would count as background load.
+    measurements = measure_communication(thoroughness, comm)
     if measurements and options.findings is not None:
         measurements.write(Path(options.findings))
     if measurements and computed:
-        _conclude(options, computed, [measurements], others)
+        _write_results(options, computed, [measurements], background_load)
     return 0
 
 
@@ -158,8 +162,8 @@ def _has_mpi() -> bool:
     return True
 
 
-def _conclude(
-    options: CalibrateArguments, computed: Computing, measurements: Sequence[Measurements], others: float
+def _write_results(
+    options: CalibrateArguments, computed: Computing, measurements: Sequence[Measurements], background_load: float
 ) -> None:
-    for line in write_cluster_file(Path(options.out), options.name, computed, measurements, others):
+    for line in write_cluster_file(Path(options.out), options.name, computed, measurements, background_load):
         print_line(line)

@@ -1,4 +1,4 @@
-"""`anabranch doctor`: a checklist of this machine, with a remedy for everything that is wrong."""
+"""`anabranch doctor`: check the installation and the machine, and suggest a fix for each problem."""
 
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
@@ -29,50 +29,57 @@ from anabranch.utils.launch_info import started_ranks
 from anabranch.utils.output import say
 
 DESCRIPTION = """\
-Look at what Anabranch needs of this machine, and say what to do about what is wrong: Python and its packages, the speed
-of torch, cores, MPI, shared memory, Slurm, data, disk; then let two ranks compute under mpirun. It takes some seconds,
-and ends with exit code 1 if there is a problem. Examples:
+Check the installation and suggest a fix for each problem.
 
+  The checks cover Python and its packages, the speed of torch, cores, MPI,
+  shared memory, Slurm, datasets and disk space, followed by a self-test on two
+  MPI ranks. They take a few seconds. The exit code is 1 if there is a problem.
+
+Run all checks:
   anabranch doctor
-  anabranch doctor --json doctor.json        all that was seen, as data, for a report of a bug
-  anabranch doctor --no-self-test            without starting ranks, as on a login node
+
+Save all details for a bug report:
+  anabranch doctor --json doctor.json
+
+Start no ranks, for example on a login node:
+  anabranch doctor --no-self-test
 """
 STYLES = {"ok": "green", "note": "yellow", "problem": "bold red"}
 
 
 @dataclass(frozen=True)
 class Arguments:
-    """All options of `anabranch doctor`."""
+    """Options of `anabranch doctor`."""
 
     self_test: bool = True
-    """Let two ranks compute under mpirun."""
+    """Run a short self-test on two ranks under mpirun."""
     json: Annotated[str | None, tyro.conf.arg(metavar="FILE.json")] = None
-    """Write the findings, and all that was seen, there too; a file that exists is replaced."""
+    """Also write the results and all collected details to this file, replacing it if it exists."""
 
 
 def main(arguments: Sequence[str]) -> int:
-    """Run the command; return the exit code: 1 if there is a problem."""
+    """Run `anabranch doctor` and return the exit code, which is 1 if a check finds a problem."""
     if started_ranks():
-        raise UsageError("anabranch doctor starts its own ranks: start it without mpirun or srun.")
+        raise UsageError("`anabranch doctor` starts its own ranks. Run it without mpirun or srun.")
     options = tyro.cli(Arguments, args=arguments, prog="anabranch doctor", description=DESCRIPTION)
     console = Console(highlight=False)
-    console.print(f"anabranch {__version__}: looking at this machine …")
-    seen = look()
-    found = findings(seen)
-    _show(found, console)
-    test = _tested(seen, console, wanted=options.self_test)
-    tested = self_test_findings(test)
-    _show(tested, console)
-    found += tested
-    console.print(conclusion(found))
+    console.print(f"anabranch {__version__}: checking this machine …")
+    diagnostics = look()
+    results = findings(diagnostics)
+    _print_findings(results, console)
+    test = _run_self_test(diagnostics, console, wanted=options.self_test)
+    test_results = self_test_findings(test)
+    _print_findings(test_results, console)
+    results += test_results
+    console.print(conclusion(results))
     if options.json is not None:
-        _write(Path(options.json), found, seen, test)
+        _write_report(Path(options.json), results, diagnostics, test)
         say(console, f"written to {options.json}")
-    return int(any(finding.state == "problem" for finding in found))
+    return int(any(finding.state == "problem" for finding in results))
 
 
 def look() -> Sight:
-    """Everything that can be seen without starting ranks."""
+    """Collect all diagnostics that do not require starting ranks."""
     return Sight(
         look_at_installation(),
         look_at_torch(),
@@ -84,18 +91,18 @@ def look() -> Sight:
     )
 
 
-def _tested(seen: Sight, console: Console, *, wanted: bool) -> SelfTest:
-    """The self-test, unless something stands against it."""
+def _run_self_test(diagnostics: Sight, console: Console, *, wanted: bool) -> SelfTest:
+    """Run the two-rank self-test, or return a skipped result if it is disabled or torch cannot be imported."""
     if not wanted:
         return SelfTest(skipped="--no-self-test")
-    if seen.torch.error:
+    if diagnostics.torch.error:
         return SelfTest(skipped="torch cannot be imported")
-    console.print("         two ranks are computing, for half a minute at most …", style="dim")
-    return self_test(seen.mpi)
+    console.print("         running a self-test on two ranks (up to 30 s) …", style="dim")
+    return self_test(diagnostics.mpi)
 
 
-def _show(found: Sequence[Finding], console: Console) -> None:
-    for finding in found:
+def _print_findings(results: Sequence[Finding], console: Console) -> None:
+    for finding in results:
         first, *others = lines(finding)
         text = Text(visible(first))
         text.stylize(STYLES[finding.state], 0, STATES)
@@ -104,12 +111,12 @@ def _show(found: Sequence[Finding], console: Console) -> None:
             say(console, line)
 
 
-def _write(path: Path, found: Sequence[Finding], seen: Sight, test: SelfTest) -> None:
+def _write_report(path: Path, results: Sequence[Finding], diagnostics: Sight, test: SelfTest) -> None:
     make_folder(path.parent)
     content = {
         "anabranch": __version__,
-        "problems": sum(finding.state == "problem" for finding in found),
-        "findings": [asdict(finding) for finding in found],
-        "seen": asdict(seen) | {"self_test": asdict(test)},
+        "problems": sum(finding.state == "problem" for finding in results),
+        "findings": [asdict(finding) for finding in results],
+        "seen": asdict(diagnostics) | {"self_test": asdict(test)},
     }
     write_json(path, content)

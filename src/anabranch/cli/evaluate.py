@@ -1,4 +1,4 @@
-"""`anabranch evaluate`: the error of a trained model, class by class; or how well the RBMs of a stack fit the data."""
+"""`anabranch evaluate`: report the test metrics of a trained model, or how well the RBMs of a DBN fit the data."""
 
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, replace
@@ -36,120 +36,132 @@ from anabranch.utils.files import make_folder, write_json
 from anabranch.utils.formatting import COLUMNS, amount, counted, likelihood_lines, regression_text, visible, wrapped
 from anabranch.utils.output import print_line
 
-_LONGEST, _LONGEST_HEAD = 20, 7  # letters of a class's name, before its row and above its column
-MOST = 10  # confusions that are listed where the matrix is too wide
+_MAX_NAME_WIDTH, _MAX_HEADER_WIDTH = 20, 7  # Characters of a class name in row labels and in column headers.
+MAX_CONFUSIONS = 10  # Number of confusions to list when the confusion matrix is too wide to print.
 
 
-def judgement_data(found: Judgement, names: Sequence[str]) -> dict[str, Any]:
-    """The figures, for JSON; `names` are those of the classes."""
+def judgement_data(result: Judgement, names: Sequence[str]) -> dict[str, Any]:
+    """Return classification metrics as a JSON-serializable dict. `names` are the class names."""
     return {
-        "examples": found.examples,
-        "wrong": found.wrong,
-        "error": found.error,
-        "loss": found.loss,
-        "class_errors": found.class_errors,
-        "confusion": found.confusion.tolist(),
+        "examples": result.examples,
+        "wrong": result.wrong,
+        "error": result.error,
+        "loss": result.loss,
+        "class_errors": result.class_errors,
+        "confusion": result.confusion.tolist(),
         "class_names": list(names),
-        **found.scores,
-        "auc": found.auc,
-        "mistakes": found.as_json()["mistakes"],
+        **result.scores,
+        "auc": result.auc,
+        "mistakes": result.as_json()["mistakes"],
     }
 
 
-def judgement_lines(found: Judgement, names: Sequence[str]) -> list[str]:
-    """The figures in at most 80 columns: a table of the classes, with the confusion matrix where there is room."""
+def judgement_lines(result: Judgement, names: Sequence[str]) -> list[str]:
+    """Format the overall error and a per-class error table, with the confusion matrix if it fits in 80 columns."""
     names = [visible(name) for name in names]
-    heads = _heads(names)
-    names = [_cut(name, _LONGEST) for name in names]
-    first = max(6, *map(len, names))
-    head = f"error {100 * found.error:.2f} % ({found.wrong:,} of {found.examples:,} wrong), loss {found.loss:.4g}"
-    counts, errors = found.counts.tolist(), found.class_errors
+    headers = _shorten_headers(names)
+    names = [_truncate(name, _MAX_NAME_WIDTH) for name in names]
+    name_width = max(6, *map(len, names))
+    misclassified = f"{result.wrong:,} of {result.examples:,} misclassified"
+    head = f"error {100 * result.error:.2f}% ({misclassified}), loss {result.loss:.4g}"
+    counts, errors = result.counts.tolist(), result.class_errors
     rows = [
-        f"{name:>{first}} {n:>9,} {'' if error is None else f'{100 * error:.2f} %':>9}"
+        f"{name:>{name_width}} {n:>9,} {'' if error is None else f'{100 * error:.2f}%':>9}"
         for name, n, error in zip(names, counts, errors, strict=True)
     ]
-    width = max(len(str(max(counts))), *map(len, heads)) + 1
-    title = f"{'class':>{first}} {'examples':>9} {'error':>9}"
+    width = max(len(str(max(counts))), *map(len, headers)) + 1
+    title = f"{'class':>{name_width}} {'examples':>9} {'error':>9}"
     if len(title) + 3 + width * len(counts) > COLUMNS:
-        return [head, title, *rows, *_confusions(found, names)]
-    matrix = found.confusion.tolist()
+        return [head, title, *rows, *_format_confusions(result, names)]
+    matrix = result.confusion.tolist()
     cells = ["".join(f"{count or '·':>{width}}" for count in row) for row in matrix]
-    tops = "".join(f"{head:>{width}}" for head in heads)
-    return [head, f"{'':{len(title)}}   taken for", f"{title}  {tops}"] + [
+    header_row = "".join(f"{head:>{width}}" for head in headers)
+    return [head, f"{'':{len(title)}}   predicted", f"{title}  {header_row}"] + [
         f"{row}  {counts}" for row, counts in zip(rows, cells, strict=True)
     ]
 
 
-def score_lines(found: Judgement, names: Sequence[str]) -> list[str]:
-    """Precision, recall and F1 of each class, and the area under the ROC curve."""
-    columns = [["-" if value is None else f"{value:.3f}" for value in scores] for scores in found.scores.values()]
-    short = [_cut(visible(name), _LONGEST) for name in names]
-    rows, first = [("class", "precision", "recall", "F1"), *zip(short, *columns, strict=True)], max(6, *map(len, short))
-    lines = [f"{name:>{first}}" + "".join(f"{text:>10}" for text in texts) for name, *texts in rows]
-    return ["", *lines, *([] if found.auc is None else [f"AUC {found.auc:.3f}"])]
+def score_lines(result: Judgement, names: Sequence[str]) -> list[str]:
+    """Format the precision, recall and F1 score of each class, and the area under the ROC curve."""
+    columns = [["-" if value is None else f"{value:.3f}" for value in scores] for scores in result.scores.values()]
+    short = [_truncate(visible(name), _MAX_NAME_WIDTH) for name in names]
+    rows, name_width = (
+        [("class", "precision", "recall", "F1"), *zip(short, *columns, strict=True)],
+        max(6, *map(len, short)),
+    )
+    lines = [f"{name:>{name_width}}" + "".join(f"{text:>10}" for text in texts) for name, *texts in rows]
+    return ["", *lines, *([] if result.auc is None else [f"AUC {result.auc:.3f}"])]
 
 
 def mistake_lines(mistakes: Sequence[dict[str, Any]], names: Sequence[str]) -> list[str]:
-    """Where each is, what it is and was taken for, and its cells; a regression has no `names` of classes."""
+    """Format the worst predictions with their location, true value and features. `names` is empty for regression."""
     lines = []
-    for one in mistakes:
-        place = next(f"{kind} {one[kind]}" for kind in ("file", "line", "index", "row") if kind in one)
-        own, taken = (names[one[key]] if names else amount(one[key]) for key in ("label", "predicted"))
-        sure = f" with {100 * one['probability']:.1f} %" if names else ""
-        cells = visible(", ".join(f"{name}={text}" for name, text in one.get("cells", {}).items()))
-        lines += [f"  {place} is {own}, predicted {taken}{sure}", *(f"    {part}" for part in wrap(cells, COLUMNS - 4))]
-    return ["", "the worst mistakes:", *lines, ""] if lines else []
+    for mistake in mistakes:
+        location = next(f"{kind} {mistake[kind]}" for kind in ("file", "line", "index", "row") if kind in mistake)
+        actual, predicted = (names[mistake[key]] if names else amount(mistake[key]) for key in ("label", "predicted"))
+        confidence = f" ({100 * mistake['probability']:.1f}%)" if names else ""
+        cells = visible(", ".join(f"{name}={text}" for name, text in mistake.get("cells", {}).items()))
+        lines.append(f"  {location}: true {actual}, predicted {predicted}{confidence}")
+        lines += [f"    {part}" for part in wrap(cells, COLUMNS - 4)]
+    return ["", "worst predictions:", *lines, ""] if lines else []
 
 
-def _heads(names: Sequence[str]) -> list[str]:
-    """Short names for narrow columns: their beginnings, or, where these do not tell them apart, their ends."""
-    heads = [_cut(name, _LONGEST_HEAD) for name in names]
+def _shorten_headers(names: Sequence[str]) -> list[str]:
+    """Shorten class names for column headers, keeping their beginnings, or their ends if the beginnings collide."""
+    heads = [_truncate(name, _MAX_HEADER_WIDTH) for name in names]
     if len(set(heads)) == len(names):
         return heads
-    return [name if len(name) <= _LONGEST_HEAD else f"…{name[1 - _LONGEST_HEAD :]}" for name in names]
+    return [name if len(name) <= _MAX_HEADER_WIDTH else f"…{name[1 - _MAX_HEADER_WIDTH :]}" for name in names]
 
 
-def _cut(name: str, most: int) -> str:
-    return name if len(name) <= most else f"{name[: most - 1]}…"
+def _truncate(name: str, width: int) -> str:
+    return name if len(name) <= width else f"{name[: width - 1]}…"
 
 
-def _confusions(found: Judgement, names: Sequence[str]) -> list[str]:
-    most = sorted(found.taken.items(), key=lambda pair: (-pair[1], pair[0]))[:MOST]
-    lines = [f"  {names[own]} taken for {names[predicted]}: {times:,} times" for (own, predicted), times in most]
-    return ["the most frequent confusions (--json writes all):", *lines] if lines else []
+def _format_confusions(result: Judgement, names: Sequence[str]) -> list[str]:
+    most_frequent = sorted(result.taken.items(), key=lambda pair: (-pair[1], pair[0]))[:MAX_CONFUSIONS]
+    lines = [
+        f"  {names[actual]} predicted as {names[predicted]}: {times:,} times"
+        for (actual, predicted), times in most_frequent
+    ]
+    return ["most frequent confusions (--json writes all):", *lines] if lines else []
 
 
-def fit_data(dbn: DBN, fits: Sequence[LayerFit], through: float) -> dict[str, Any]:
-    """The figures, for JSON."""
+def fit_data(dbn: DBN, fits: Sequence[LayerFit], stack_error: float) -> dict[str, Any]:
+    """Return the fit of each DBN layer and the reconstruction error of the full stack as a JSON-serializable dict."""
     layers = [
         {"layer": layer_name(number, rbm)} | asdict(fit)
         for number, (rbm, fit) in enumerate(zip(dbn.layers, fits, strict=True))
     ]
-    return {"layers": layers, "reconstruction_error": through}
+    return {"layers": layers, "reconstruction_error": stack_error}
 
 
-def fit_lines(dbn: DBN, fits: Sequence[LayerFit], through: float) -> list[str]:
-    """The figures, for people."""
+def fit_lines(dbn: DBN, fits: Sequence[LayerFit], stack_error: float) -> list[str]:
+    """Format the fit of each DBN layer and the reconstruction error of the full stack for the terminal."""
     lines = []
     for number, (rbm, fit) in enumerate(zip(dbn.layers, fits, strict=True)):
         likelihood = fit.pseudo_log_likelihood
-        more = "" if likelihood is None else f", pseudo-log-likelihood {likelihood:.4g} nats"
-        lines.append(f"  {layer_name(number, rbm):<22} reconstruction error {fit.reconstruction_error:.4g}{more}")
+        likelihood_text = "" if likelihood is None else f", pseudo-log-likelihood {likelihood:.4g} nats"
+        lines.append(
+            f"  {layer_name(number, rbm):<22} reconstruction error {fit.reconstruction_error:.4g}{likelihood_text}"
+        )
     if len(fits) > 1:
-        lines.append(f"  {'up and down again':<22} reconstruction error {through:.4g}")
+        lines.append(f"  {'all layers':<22} reconstruction error {stack_error:.4g}")
     return lines
 
 
 DESCRIPTION = """\
-Measure what a run has learnt. Examples:
+Evaluate a trained model.
 
-  anabranch evaluate RUN                  on the examples that it held out
-  anabranch evaluate RUN --mistakes 10    with its ten worst mistakes
-  anabranch evaluate RUN --data more.csv  on other data with labels
+  For a classifier, this prints the confusion matrix, precision, recall, F1 and
+  AUC. For regression, it prints R² and the mean absolute error. For an
+  unsupervised DBN, it prints the reconstruction error and the log-likelihood.
+  For data without labels, use `anabranch predict`.
 
-A classifier gets its confusions, precision, recall, F1 and AUC; a regression R² and its mean absolute error. RBMs \
-without either get the error of their reconstructions and their log-likelihood. For data without labels there is \
-anabranch predict.
+Examples:
+  anabranch evaluate RUN                  evaluate on the held-out set
+  anabranch evaluate RUN --mistakes 10    show the ten worst predictions
+  anabranch evaluate RUN --data more.csv  evaluate on other labeled data
 """
 
 _STREAM = int.from_bytes(b"evalu")
@@ -157,61 +169,58 @@ _STREAM = int.from_bytes(b"evalu")
 
 @dataclass(frozen=True)
 class Arguments:
-    """All options of `anabranch evaluate`."""
+    """Options of `anabranch evaluate`."""
 
     run: tyro.conf.Positional[Annotated[str, tyro.conf.arg(metavar="RUN")]]
-    """The run's folder."""
+    """Run directory."""
     data: Annotated[str | None, tyro.conf.arg(metavar="NAME|PATH")] = None
-    """Other data, named as for training; the run's own unless given."""
+    """Dataset to evaluate on, as a name or a path. Default: the run's own dataset."""
     labels: Annotated[str | None, tyro.conf.arg(metavar="COLUMN")] = None
-    """Where the labels of other data are, as for training; unless given, where the run's are."""
+    """Column or array that holds the labels of --data. Default: the same as in training."""
     part: Annotated[Part | None, tyro.conf.arg(metavar="train|validation|test")] = None
-    """Of the data. Unless given: that on which the run was measured; of other data the test part, or all of them."""
+    """Split to evaluate on. Default: the split that the run reported its result on.
+    For --data, its test set, or all examples if it has none."""
     test_fraction: Annotated[float | None, tyro.conf.arg(metavar="FLOAT")] = None
-    """Hold out such a part of other data, as training would, and measure on that alone."""
+    """Hold out this fraction of --data as training would, and evaluate only on that fraction."""
     scale: Annotated[Scale | None, tyro.conf.arg(metavar="auto|none|minmax|standard")] = None
-    """Scale other data by themselves; unless given, as the run's data were scaled."""
+    """Scale --data by its own statistics. Default: apply the scaling of the training data."""
     predictions: Annotated[str | None, tyro.conf.arg(metavar="FILE.csv")] = None
-    """Write there what the classifier takes each example for; the data need no labels then."""
+    """Write the predicted class of each example to this file. The data then needs no labels."""
     mistakes: Annotated[int, tyro.conf.arg(metavar="N")] = 3
-    """How many of the worst mistakes to show, up to 20, each with its file, or its line and cells."""
+    """Number of worst predictions to show, up to 20, each with its file or its line and features."""
     likelihood: Annotated[Literal["auto", "yes", "no"], tyro.conf.arg(metavar="auto|yes|no")] = "auto"
-    """Whether to find the log-likelihood of a dbn, which may take minutes. auto: if it has not learnt from labels."""
+    """Whether to estimate the log-likelihood of a DBN, which can take minutes. auto: only if it was not fine-tuned."""
     ais_runs: int = RUNS
-    """Runs of annealed importance sampling, where the top RBM is too large to be summed."""
+    """Number of annealed importance sampling (AIS) runs, used if the top RBM is too large for an exact likelihood."""
     ais_steps: int = STEPS
-    """Steps of each."""
+    """Number of steps in each annealed importance sampling run."""
     json: Annotated[str | None, tyro.conf.arg(metavar="FILE.json")] = None
-    """Write the figures there, too; a file that exists is replaced, but for those of the run itself."""
+    """Also write the metrics to this file. An existing file is replaced, unless it belongs to the run."""
 
 
 def main(arguments: Sequence[str]) -> int:
-    """Run the command; return the exit code.
-
-    Raises:
-        AnabranchError: every foreseen failure.
-    """
+    """Run `anabranch evaluate` with the command-line `arguments` and return the exit code."""
     alone("evaluate")
     options = tyro.cli(Arguments, args=arguments, prog="anabranch evaluate", description=DESCRIPTION)
     trained = read_trained(Path(options.run))
-    _check_written(options, trained)
+    _check_output_paths(options, trained)
     use_threads(trained.config)
-    selection = _selected(options, trained)
+    selection = _select_examples(options, trained)
     if trained.pictures is not None:
         check_taken(selection.shape, trained.pictures, selection.name)
-    print_line(f"{trained.config.model.model} of {options.run}")
+    print_line(f"{trained.config.model.model} from {options.run}")
     print_line(f"{selection.name}: {counted(len(selection.examples), 'example')}")
     selection = fit_to_network(trained, selection)
     if options.predictions is not None:
         write_predictions(trained, selection, Path(options.predictions))
         if not selection.classes:
             return 0
-    lines, figures = _measured(trained, selection, options)
+    lines, metrics = _evaluate(trained, selection, options)
     generative = trained.config.training.pretraining == "contrastive"
     if options.likelihood == "yes" or (options.likelihood == "auto" and trained.network is None and generative):
         name = options.part or ("their" if options.data else trained.config.measured_on)
         with_training = options.data is None and options.part is None
-        figures["likelihood"] = estimate = estimate_likelihood(
+        metrics["likelihood"] = estimate = estimate_likelihood(
             trained,
             selection.examples,
             name,
@@ -223,57 +232,63 @@ def main(arguments: Sequence[str]) -> int:
     if options.json is not None:
         path = Path(options.json)
         make_folder(path.parent)
-        write_json(path, {"run": options.run, "model": trained.config.model.model, "data": selection.name} | figures)
+        write_json(path, {"run": options.run, "model": trained.config.model.model, "data": selection.name} | metrics)
         print_line(f"written to {path}")
     for line in lines:
         print_line(line)
     return 0
 
 
-def _check_written(options: Arguments, trained: Trained) -> None:
-    """Refuse to write over what is read, or one result over the other."""
+def _check_output_paths(options: Arguments, trained: Trained) -> None:
+    """Reject --json and --predictions paths that would overwrite an input file or each other."""
     named = (("--json", options.json), ("--predictions", options.predictions))
     files = {option: Path(file) for option, file in named if file is not None}
     for option, path in files.items():
         check_spared(trained, option, path, data=options.data)
-    places = [path.resolve() for path in files.values() if path.is_file() or not path.exists()]  # no pipe, no device
-    if len(places) > len(set(places)):
-        raise UsageError(f"--json and --predictions both name {options.json}: give each a file of its own.")
+    # Pipes and devices may be shared by both outputs.
+    regular_files = [path.resolve() for path in files.values() if path.is_file() or not path.exists()]
+    if len(regular_files) > len(set(regular_files)):
+        raise UsageError(f"--json and --predictions both write to {options.json}. Use two different files.")
 
 
-def _measured(trained: Trained, selection: Selection, options: Arguments) -> tuple[list[str], dict[str, Any]]:
-    """Of the classifier, if there is one and there are labels, else of the RBMs: lines for people, and data."""
+def _evaluate(trained: Trained, selection: Selection, options: Arguments) -> tuple[list[str], dict[str, Any]]:
+    """Evaluate the supervised model, or the RBMs if that is not possible, and return text lines and JSON metrics."""
     config, batches = trained.config, iterate_batches(trained, selection)
-    noted = trained.folder.read_data_note()
-    known = noted.preparation if noted else None
+    data_note = trained.folder.read_data_note()
+    preparation = data_note.preparation if data_note else None
 
-    def worst(mistakes: list[dict[str, Any]], names: Sequence[str] = ()) -> list[str]:
-        locate(mistakes, selection.examples, known and replace(known, scaling=selection.scaling or known.scaling))
+    def format_worst(mistakes: list[dict[str, Any]], names: Sequence[str] = ()) -> list[str]:
+        locate(
+            mistakes,
+            selection.examples,
+            preparation and replace(preparation, scaling=selection.scaling or preparation.scaling),
+        )
         return mistake_lines(mistakes[: max(0, options.mistakes)], names)
 
-    if trained.network is not None and known and known.targets:
-        figures = regress(trained.network, batches, known.targets).as_json()
-        del figures["pairs"]
-        return [*worst(figures["mistakes"]), regression_text(figures["regression"])], figures
+    if trained.network is not None and preparation and preparation.targets:
+        metrics = regress(trained.network, batches, preparation.targets).as_json()
+        del metrics["pairs"]
+        return [*format_worst(metrics["mistakes"]), regression_text(metrics["regression"])], metrics
     if trained.network is not None and selection.classes:
         count_outputs(trained.network, selection, config)
-        found = judge(trained.network, batches, config.model.outputs)
-        names = class_names(noted, selection.class_names, len(found.counts))
-        figures, (error, *table) = judgement_data(found, names), judgement_lines(found, names)
-        return [*table, *score_lines(found, names), *worst(figures["mistakes"], names), error], figures
+        result = judge(trained.network, batches, config.model.outputs)
+        names = class_names(data_note, selection.class_names, len(result.counts))
+        metrics, (error, *table) = judgement_data(result, names), judgement_lines(result, names)
+        return [*table, *score_lines(result, names), *format_worst(metrics["mistakes"], names), error], metrics
     if trained.dbn is None:
         raise UsageError(
-            f"{selection.name}: there are no labels, by which a classifier is judged; name data with labels, or have "
-            "what it takes them for written by --predictions FILE.csv."
+            f"Cannot evaluate the classifier on {selection.name}, which has no labels. Pass labeled data, or write "
+            "the predictions with --predictions FILE.csv."
         )
-    if config.model.units == "bernoulli" and options.data is not None:  # its own test part may leave the range a little
+    # The run's own test set is not checked, because scaling may leave it slightly outside [0, 1].
+    if config.model.units == "bernoulli" and options.data is not None:
         check_unit_interval(selection.examples, selection.name)
-    chance = generator(_STREAM) if config.training.pretraining == "contrastive" else None
-    fits, through = layer_fits(trained.dbn, batches, chance)
-    return fit_lines(trained.dbn, fits, through), fit_data(trained.dbn, fits, through)
+    rng = generator(_STREAM) if config.training.pretraining == "contrastive" else None
+    fits, stack_error = layer_fits(trained.dbn, batches, rng)
+    return fit_lines(trained.dbn, fits, stack_error), fit_data(trained.dbn, fits, stack_error)
 
 
-def _selected(options: Arguments, trained: Trained) -> Selection:
+def _select_examples(options: Arguments, trained: Trained) -> Selection:
     if options.data is not None:
         return other_part(
             trained.config,
@@ -292,6 +307,7 @@ def _selected(options: Arguments, trained: Trained) -> Selection:
     ):
         if value is not None:
             raise UsageError(
-                f"{name} {value} is for other data (--data): the run's own are divided and scaled as they were."
+                f"{name} {value} requires --data, because the run's own dataset is always split and scaled as in "
+                f"training. Add --data, or remove {name}."
             )
     return own_part(trained.config, options.part, width=trained.inputs, noted=trained.folder.read_data_note())

@@ -1,4 +1,4 @@
-"""`anabranch export`: a trained model for plain PyTorch, or as ONNX."""
+"""`anabranch export`: export a trained model for plain PyTorch or as ONNX."""
 
 import json
 from collections.abc import Sequence
@@ -20,86 +20,104 @@ from anabranch.utils.output import print_line
 from anabranch.utils.tensorfile import tensor_bytes
 
 DESCRIPTION = f"""\
-Write a trained model in a form that needs no Anabranch. Examples:
+Export a trained model so that it runs without Anabranch.
 
-  anabranch export runs/mnist-dbn-…                        a state dict, and the lines of plain torch that load it
-  anabranch export runs/mnist-dbn-… --format onnx          for ONNX Runtime and others ({INSTALL})
+  A classifier maps inputs to logits. A DBN without a classifier becomes an
+  encoder that maps inputs to the activations of its top hidden layer.
 
-A classifier becomes a network from inputs to logits; RBMs without one become an encoder, from inputs to the activities
-of the top hidden layer.
+Write a state dict and print the PyTorch code that loads it:
+  anabranch export RUN
+
+Write an ONNX model ({INSTALL}):
+  anabranch export RUN --format onnx
 """
 
 Format = Literal["safetensors", "onnx"]
-# Of runs of release 0.1.0, whose folders do not tell the scaling.
+# Descriptions of the input scaling for runs of release 0.1.0, which did not store it.
 SCALES: dict[Scale, str] = {
-    "auto": "bytes and whole numbers scaled to [0, 1], floats as they are",
-    "none": "as the data were",
-    "minmax": "scaled to [0, 1], as --scale minmax did by the training part; the file does not hold its range",
-    "standard": "standardised, as --scale standard did by the training part; the file does not hold its moments",
+    "auto": "bytes and integers scaled to [0, 1], floats unchanged",
+    "none": "not scaled",
+    "minmax": "scaled to [0, 1] by the training set's range (--scale minmax), which is not in the file",
+    "standard": "standardized by the training set's mean and variance (--scale standard), which are not in the file",
 }
 
 
 @dataclass(frozen=True)
 class Arguments:
-    """All options of `anabranch export`."""
+    """Options of `anabranch export`."""
 
     run: tyro.conf.Positional[Annotated[str, tyro.conf.arg(metavar="RUN")]]
-    """The run's folder."""
+    """Run directory."""
     format: Annotated[Format, tyro.conf.arg(metavar="safetensors|onnx")] = "safetensors"
-    """Of the file."""
+    """Output file format."""
     inputs: Annotated[Literal["raw", "scaled"] | None, tyro.conf.arg(metavar="raw|scaled")] = None
-    """What an ONNX model takes. raw: your own numbers, which it encodes and scales. That is the default of runs with
-    --target, words, gaps or a regression; all others take scaled inputs, as a state dict does."""
+    """Inputs that an ONNX model takes. raw: original values, which the model encodes and scales itself.
+    scaled: preprocessed values, as for a state dict.
+    Default: raw for runs with --target, categorical columns, missing values or regression, otherwise scaled."""
     out: Annotated[str | None, tyro.conf.arg(metavar="FILE")] = None
-    """The file; exported.safetensors or exported.onnx in the run's folder unless given. One that exists is replaced."""
+    """Output file, replaced if it exists. Default: exported.safetensors or exported.onnx in the run directory."""
 
 
 def main(arguments: Sequence[str]) -> int:
-    """Run the command; return the exit code.
-
-    Raises:
-        AnabranchError: every foreseen failure.
-    """
+    """Run `anabranch export` with the command-line `arguments` and return the exit code."""
     alone("export")
     options = tyro.cli(Arguments, args=arguments, prog="anabranch export", description=DESCRIPTION)
     trained = read_trained(Path(options.run))
     path = checked_out(options.out, trained, f"exported.{options.format}")
     say = print_line
     network = plain_network(trained)
-    noted = trained.folder.read_data_note()
-    known = noted.preparation if noted else None
-    usual = options.format == "onnx" and known and (known.encoding or known.targets or trained.config.data.target)
-    raw = learnt(trained.config, noted) if options.inputs == "raw" or (usual and not options.inputs) else None
+    data_note = trained.folder.read_data_note()
+    preparation = data_note.preparation if data_note else None
+    raw_by_default = (
+        options.format == "onnx"
+        and preparation
+        and (preparation.encoding or preparation.targets or trained.config.data.target)
+    )
+    raw = (
+        learnt(trained.config, data_note)
+        if options.inputs == "raw" or (raw_by_default and not options.inputs)
+        else None
+    )
     if raw and options.format != "onnx":
-        raise UsageError("--inputs raw is for --format onnx: add that.")
+        raise UsageError("--inputs raw is only supported for ONNX. Add --format onnx.")
     if options.format == "onnx":
-        say("translating to ONNX: some seconds …")
+        say("converting to ONNX (a few seconds) …")
         content = onnx_bytes(trained, network, replace(raw, targets=None) if raw and trained.network is None else raw)
     else:
-        content = tensor_bytes(state_tensors(network), {METADATA: json.dumps(known.as_json())} if known else None)
+        content = tensor_bytes(
+            state_tensors(network), {METADATA: json.dumps(preparation.as_json())} if preparation else None
+        )
     make_folder(path.parent)
     write_bytes(path, content)
-    for line in _sentences(trained, path, options.format, raw):
+    for line in _describe_export(trained, path, options.format, raw):
         say(line)
     if options.format == "safetensors":
-        for line in ("plain torch loads it so:", "", *recipe(trained, network, path).split("\n")):
+        for line in ("load it in plain PyTorch with:", "", *recipe(trained, network, path).split("\n")):
             say(line)
     return 0
 
 
-def _sentences(trained: Trained, path: Path, form: Format, raw: Preparation | None) -> list[str]:
+def _describe_export(trained: Trained, path: Path, file_format: Format, raw: Preparation | None) -> list[str]:
     inputs = f"x [batch, {(raw and len(raw.encoding)) or trained.inputs or 'inputs'}]"
-    outputs = "logits [batch, classes]" if trained.network is not None else "activities of the top layer [batch, units]"
-    noted = trained.folder.read_data_note()
-    read = noted.preparation if noted else None
-    values = f"{read.scaling.says}; data.json has scale and shift" if read else SCALES[trained.config.data.scale]
+    outputs = "logits [batch, classes]" if trained.network is not None else "top-layer activations [batch, units]"
+    data_note = trained.folder.read_data_note()
+    preparation = data_note.preparation if data_note else None
+    values = (
+        f"{preparation.scaling.says}; see scale and shift in data.json"
+        if preparation
+        else SCALES[trained.config.data.scale]
+    )
     if trained.outputs == "predictions":
-        outputs = "predictions [batch, outputs]" + ("" if raw else ", scaled as data.json has the targets")
+        outputs = "predictions [batch, outputs]" + ("" if raw else ", scaled like the targets in data.json")
     if raw:
-        values = f"your own numbers{': ' if raw.columns else ''}{listed(raw.columns)}"
-        values += "; NaN for a gap; for a word, its place in data.json's categories, from 0" if raw.encoding else ""
-    elif form == "onnx":
-        values += "; --inputs raw puts that into the model"
-    elif read and read.encoding:
-        values += ", and the encoding of words and gaps before them"
-    return [f"{trained.config.model.model} as {form} in {path}", f"  from {inputs} to {outputs}", f"  x: {values}"]
+        values = f"raw values{': ' if raw.columns else ''}{listed(raw.columns)}"
+        values += "; NaN for missing values; categories as 0-based indices (see data.json)" if raw.encoding else ""
+    elif file_format == "onnx":
+        values += "; --inputs raw builds the scaling into the model"
+    elif preparation and preparation.encoding:
+        values += "; encode categorical and missing values first, as listed there"
+    return [
+        f"{trained.config.model.model} as {file_format} in {path}",
+        f"  from {inputs} to {outputs}",
+        f"  x: {values}",
+    ]

@@ -1,4 +1,4 @@
-"""What the commands that work on a finished run share."""
+"""Helpers for the commands that load a finished run: evaluate, predict, sample and export."""
 
 from pathlib import Path
 
@@ -12,75 +12,77 @@ from anabranch.utils.cores import cores
 from anabranch.utils.formatting import quoted
 from anabranch.utils.launch_info import started_ranks
 
-_NOT_IN_FOLDERS = {".csv", ".json", ".safetensors", ".onnx"}  # which no data set in a folder has
+_NON_DATASET_SUFFIXES = {".csv", ".json", ".safetensors", ".onnx"}  # Never read from a dataset directory.
 
 
 def alone(command: str) -> None:
-    """Refuse to run several times at once."""
+    """Raise an error if a launcher has started the single-process `command` on several ranks."""
     if (ranks := started_ranks()) > 1:
         raise UsageError(
-            f"anabranch {command} runs in one process, but {ranks} ranks were started: start it without mpirun or srun."
+            f"`anabranch {command}` runs in one process, but {ranks} ranks were started. Run it without mpirun or srun."
         )
 
 
 def use_threads(config: Config) -> None:
-    """Compute with as many threads as the run did, on which the last bits depend, or with those that there are."""
+    """Set torch's thread count to the one used in training, which affects rounding, but at most the available cores."""
     torch.set_num_threads(min(config.parallel.threads or 1, cores()))
 
 
 def checked_out(asked: str | None, trained: Trained, default: str, *beside: str, data: str | None = None) -> Path:
-    """The file to write: `asked`, which must end like `default`, or that in the run's folder.
+    """Validate and return the output path: the value of --out, or the file `default` in the run directory.
 
     Args:
-        asked: the value of --out.
-        trained: the run.
-        default: name of the file.
-        beside: endings of other files that are written beside it.
-        data: as of `check_spared`.
+        asked: Value of --out, or None.
+        trained: Loaded run.
+        default: Default file name. The output path must have the same suffix.
+        beside: Suffixes of other files that are written next to the output file.
+        data: Value of --data, if set. The output must not overwrite that dataset.
     """
     path, suffix = Path(asked) if asked is not None else trained.folder.path / default, Path(default).suffix
     check_named("--out", path)
     if path.suffix != suffix:
-        raise UsageError(
-            f"the file ends in {suffix}, which {path} does not: use --out {quoted(path.with_suffix(suffix))}."
-        )
+        raise UsageError(f"The output file {path} must end in {suffix}. Use --out {quoted(path.with_suffix(suffix))}.")
     check_spared(trained, "--out", path, *beside, data=data)
     return path
 
 
 def check_named(option: str, path: Path) -> None:
-    """Refuse what names no file."""
+    """Reject an output `path` that is empty or a directory. The message names the command-line `option`."""
     if not path.name or path.is_dir():
-        raise UsageError(f"{option} '{path}' names no file: name one to write.")
+        raise UsageError(f"{option} '{path}' is not a file name. Pass the path of a file to write.")
 
 
 def check_spared(trained: Trained, option: str, path: Path, *beside: str, data: str | None = None) -> None:
-    """Refuse to replace a file of the run itself, or of the data that it has learnt from, or that are read now.
+    """Reject an output `path` that would overwrite a file of the run, its training data or the current input data.
 
     Args:
-        trained: the run.
-        option: that names the file to write.
-        path: of that file.
-        beside: endings of other files that are written beside it.
-        data: the value of --data, if it was given.
+        trained: Loaded run.
+        option: Command-line option that set `path`, for the error message.
+        path: Output file.
+        beside: Suffixes of other files that are written next to the output file.
+        data: Value of --data, if set.
     """
     check_named(option, path)
-    own = {file.resolve() for file in trained.folder.own_paths}
+    run_files = {file.resolve() for file in trained.folder.own_paths}
     for written in (path, *map(path.with_suffix, beside)):
-        place, what = written.resolve(), ""
-        if own & {place, *place.parents}:
-            what = "a file of the run itself"
-        elif data is not None and _is_of(data, place):
-            what = "read now, by --data"
-        elif trained.folder.path.resolve() not in place.parents and _is_of(trained.config.data.data, place):
-            what = "what the run has learnt from"
-        if what:
-            raise UsageError(f"{written} is {what}, which {option} {path} would replace: choose another.")
+        resolved, conflict = written.resolve(), ""
+        if run_files & {resolved, *resolved.parents}:
+            conflict = "part of the run"
+        elif data is not None and _is_dataset_file(data, resolved):
+            conflict = "the input data of this command"
+        elif trained.folder.path.resolve() not in resolved.parents and _is_dataset_file(
+            trained.config.data.data, resolved
+        ):
+            conflict = "the run's training data"
+        if conflict:
+            raise UsageError(f"{option} {path} would overwrite {written}, which is {conflict}. Choose another path.")
 
 
-def _is_of(data: str, file: Path) -> bool:
-    """Whether `file` is the data set, or one of the files that are read where that is a folder."""
+def _is_dataset_file(data: str, file: Path) -> bool:
+    """Return whether `file` is the dataset `data`, or one of its files if the dataset is a directory."""
     if not is_data_path(data):
         return False
     source = Path(data).expanduser().resolve()
-    return file == source or (source in file.parents and file.is_file() and file.suffix.lower() not in _NOT_IN_FOLDERS)
+    return file == source or (
+        source in file.parents and file.is_file() and file.suffix.lower() not in _NON_DATASET_SUFFIXES
+    )

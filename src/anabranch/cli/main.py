@@ -1,4 +1,4 @@
-"""`anabranch COMMAND`: finds the command, and turns every error into one sentence and an exit code."""
+"""The entry point of `anabranch COMMAND`: dispatches the command and turns errors into a message and an exit code."""
 
 import atexit
 import contextlib
@@ -18,7 +18,7 @@ from itertools import pairwise
 from typing import TextIO
 
 from anabranch import __version__
-from anabranch.errors import AnabranchError, Interrupted, PeerLost, RunLost, UsageError, unknown_name
+from anabranch.errors import AnabranchError, Interrupted, PeerLost, RunLost, UsageError, flag, unknown_name
 from anabranch.experiments.failure import record_failure
 from anabranch.utils.launch import AT_ONCE, NOTHING_KEPT, Report
 from anabranch.utils.launch_info import IN_ONE_PROCESS, leave_step, on_its_own, own_rank, started_ranks, torch_ranks
@@ -42,7 +42,8 @@ COMMANDS = (
     "calibrate",
     "doctor",
 )
-KEEPING_NOTHING = (
+# Commands that save no progress when they are interrupted.
+STATELESS_COMMANDS = (
     "predict",
     "evaluate",
     "sample",
@@ -52,82 +53,102 @@ KEEPING_NOTHING = (
     "report",
     "split",
     "runs",
-)  # where they are stopped half-way
-BY_ITSELF = "stopped at once; what was finished is kept: go on with the same command and --out."
-GOING_ON_BY_THEMSELVES = ("simulate", "compare", "reproduce")
+)
+RERUN_HINT = "Stopped immediately. Finished runs are kept. To resume, run the same command with the same --out."
+SELF_RESUMING_COMMANDS = ("simulate", "compare", "reproduce")
 USAGE = """\
-Distributed neural-network training: the algorithms of the literature, simulated and on MPI, with the same code.
+Distributed training algorithms for PyTorch. The same code runs on a simulated
+cluster, on MPI and on torch.distributed.
 
-  anabranch train        train a model: on one process, on simulated workers, or on MPI
-  anabranch simulate     the same training on 1, 2, 4, … simulated workers, as one table
-  anabranch split        what a large network gains on several ranks
-  anabranch compare      strategies on equal terms: which is best for your network and cluster
-  anabranch reproduce    a paper's tables and figures, with ours beside them
-  anabranch runs         the runs in a folder; --clean deletes what they no longer need
-  anabranch report       a page with charts about what is in a folder, or about several runs
+  anabranch train       train a model in one process or on several workers
+  anabranch simulate    measure scaling on 1, 2, 4, … simulated workers
+  anabranch split       estimate the speed-up from model parallelism
+  anabranch compare     find the best strategy for your model and cluster
+  anabranch reproduce   reproduce a paper's tables and figures
+  anabranch runs        list runs; --clean deletes unneeded checkpoints
+  anabranch report      write an HTML report for one or more runs
 
-  anabranch predict      classes or numbers for new data
-  anabranch evaluate     a trained model's error, class by class, on its test part or on other data
-  anabranch sample       pictures that a trained deep belief network dreams up, of one class if you like
-  anabranch export       a trained model for plain PyTorch, or as ONNX
+  anabranch predict     predict classes or values for new data
+  anabranch evaluate    evaluate a trained model on its test set or other data
+  anabranch sample      generate images from a trained deep belief network
+  anabranch export      export a trained model for plain PyTorch or as ONNX
 
-  anabranch doctor       what Anabranch finds on this machine, what is wrong, and what to do about it
-  anabranch calibrate    measure this machine's computing and MPI, as a cluster file
+  anabranch doctor      check the installation and suggest fixes
+  anabranch calibrate   measure this machine and write a cluster file
 
-  anabranch COMMAND --help     all options of a command; train -h has the usual ones
+  anabranch COMMAND --help   list all options of a command
+  anabranch train -h         list the most common training options
   anabranch --version
 
-Begin with:  anabranch train                                a deep belief network on small digits, in seconds
-             anabranch train --data my.csv --target price   learn a column of your table
-             anabranch train --data mnist --preset degrazia     the experiment of De Filippo De Grazia et al. 2012
+Examples:
+
+  Train a deep belief network on small digit images, in seconds:
+    anabranch train
+  Learn to predict a column of your table:
+    anabranch train --data my.csv --target price
+  Run the experiment of De Filippo De Grazia et al. 2012:
+    anabranch train --data mnist --preset degrazia
 """
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Run a command; return the exit code: 0, 2 for wrong usage, 1 for a failure, 130 after Ctrl-C."""
+    """Run a command and return its exit code: 0 on success, 1 on failure, 2 for a usage error, 130 after Ctrl-C."""
     arguments = list(sys.argv[1:] if argv is None else argv)
-    # NumPy multiplies nothing large here, and the threads of its library have been seen to wait for torch's at the end.
+    # NumPy does no large matmuls here, and its OpenBLAS threads have been seen to block on torch's threads at exit.
     os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
-    if argv is None:  # the process is ours. Collecting among the objects of torch and Numba would take a second.
+    if (
+        argv is None
+    ):  # This is a standalone process. Garbage-collecting torch's and Numba's objects would take a second.
         gc.set_threshold(50_000)
         atexit.register(gc.freeze)
     leave_step()
     spell_strange_letters()
-    if os.environ.get("MPLBACKEND", "").startswith("module://"):  # a notebook's, which this environment may not have
+    if os.environ.get("MPLBACKEND", "").startswith("module://"):  # A notebook's backend may not be installed here.
         del os.environ["MPLBACKEND"]
-    with on_its_own(_value_of("--backend", standardize_arguments(arguments)) in IN_ONE_PROCESS):
-        return _exit_code(arguments)
+    with on_its_own(_last_value_of("--backend", standardize_arguments(arguments)) in IN_ONE_PROCESS):
+        return _run_and_handle_errors(arguments)
 
 
-def _exit_code(arguments: list[str]) -> int:
+def _run_and_handle_errors(arguments: list[str]) -> int:
     try:
         with notices_as_lines():
-            return _command(arguments)
+            return _run_command(arguments)
     except AnabranchError as error:
-        return _fail(error)
+        return _fail(_name_target_option(error, arguments))
     except KeyboardInterrupt:
-        return _fail(Interrupted(signal.SIGINT, _at_once(arguments[0] if arguments else "")), agreed=False)
-    except SystemExit as ending:  # of tyro, which has shown help, or said what is wrong
-        return _leave(ending)
+        return _fail(Interrupted(signal.SIGINT, _interrupt_message(arguments[0] if arguments else "")), agreed=False)
+    except SystemExit as system_exit:  # tyro exits after it has printed help or a usage error.
+        return _handle_system_exit(system_exit)
     except BrokenPipeError:
         silence_stdout()
         return 1
-    except Exception as error:  # A bug of ours, or of a user's own module: the ranks must not hang, whatever it was.
+    except Exception as error:  # A bug in Anabranch or in a user's module must not leave the other ranks hanging.
         if isinstance(error, OSError) and error.filename is None:
-            silence_stdout()  # a full disk behind it must not fail once more at the end
-        return _fail(refusal(error) or _unforeseen(error))
+            silence_stdout()  # If stdout is on a full disk, flushing it at exit would fail again.
+        return _fail(refusal(error) or _wrap_unexpected_error(error))
 
 
-def _at_once(command: str) -> str:
-    """What there is after a stop at once, and how to go on."""
+def _name_target_option(error: AnabranchError, arguments: Sequence[str]) -> AnabranchError:
+    """Make `error` name --target instead of --labels if the user passed --target.
+
+    The data readers receive both options as `labels`, so their messages always name --labels.
+    """
+    labels, target = (flag(name).rstrip("\0") for name in ("labels", "target"))  # Also matches a flag with a value.
+    if _last_value_of("--target", arguments) is not None and labels in error.marked and target not in error.marked:
+        error.args = (error.marked.replace(labels, target),)
+    return error
+
+
+def _interrupt_message(command: str) -> str:
+    """Return the message for an immediate interrupt of `command`: what was saved, and how to resume."""
     if command == "runs":
-        return "stopped."
-    if command in KEEPING_NOTHING:
+        return "Stopped."
+    if command in STATELESS_COMMANDS:
         return NOTHING_KEPT
-    return BY_ITSELF if command in GOING_ON_BY_THEMSELVES else AT_ONCE
+    return RERUN_HINT if command in SELF_RESUMING_COMMANDS else AT_ONCE
 
 
-def _command(arguments: list[str]) -> int:
+def _run_command(arguments: list[str]) -> int:
     if not arguments or arguments[0] in ("-h", "--help", "help"):
         print(USAGE, end="")
         return 0
@@ -137,10 +158,10 @@ def _command(arguments: list[str]) -> int:
     name, *rest = arguments
     if name not in COMMANDS:
         raise unknown_name("command", name, COMMANDS)
-    if name not in KEEPING_NOTHING and (strange := next((word for word in rest if not _is_unicode(word)), None)):
-        raise UsageError(f"{strange} is not in UTF-8, as a run notes all names: rename that file or folder.")
-    # Imported when needed: neither `--help` nor `report` should wait for torch, nor `train` for what others draw with,
-    # nor `doctor` for what may be broken.
+    if name not in STATELESS_COMMANDS and (undecodable := next((word for word in rest if not _is_unicode(word)), None)):
+        raise UsageError(f"{undecodable} is not valid UTF-8, so it cannot be stored with the run. Rename that path.")
+    # Commands are imported lazily: `--help` and `report` should not wait for torch, `train` should not wait for the
+    # plotting libraries, and `doctor` must start even if a dependency is broken.
     main: Callable[[list[str]], int] = importlib.import_module(f"anabranch.cli.{name}").main
     from anabranch.utils.status import hiding_status, printing_status
 
@@ -149,46 +170,46 @@ def _command(arguments: list[str]) -> int:
 
 
 def _is_unicode(word: str) -> bool:
-    """Whether no byte of an argument is left that the system's encoding does not know."""
+    """Return whether a command-line argument was decoded completely, without surrogate escapes for invalid bytes."""
     return not any("\ud800" <= letter <= "\udfff" for letter in word)
 
 
-def _unforeseen(error: Exception) -> AnabranchError:
+def _wrap_unexpected_error(error: Exception) -> AnabranchError:
     if os.environ.get("ANABRANCH_TRACEBACK"):
         traceback.print_exception(error)
     frame = traceback.extract_tb(error.__traceback__)[-1]
     return AnabranchError(
-        f"unforeseen {type(error).__name__} in {frame.filename}, line {frame.lineno}: {error} "
-        "(set ANABRANCH_TRACEBACK=1 to see all of it)"
+        f"Unexpected {type(error).__name__} in {frame.filename}, line {frame.lineno}: {error} "
+        "(set ANABRANCH_TRACEBACK=1 for the full traceback)"
     )
 
 
 def _fail(error: AnabranchError, *, agreed: bool = True) -> int:
-    """Say what is wrong, once, and end all ranks unless they have `agreed` on this interruption."""
+    """Report `error` once and return its exit code. Abort the other ranks unless all of them are already stopping."""
     record_failure(error)
     rank = own_rank()
     agreed = agreed and isinstance(error, Interrupted) and error.agreed
     if rank > 0 and agreed:
-        return error.exit_code  # rank 0 says so
+        return error.exit_code  # Rank 0 prints the message.
     if torch_ranks() and not agreed:
-        return _end_processes(error)
+        return _abort_torch_ranks(error)
     if rank > 0:
-        _let_rank_0_speak()
+        _wait_for_rank_0()
     _report(error, rank)
     if started_ranks() and not agreed:
-        _end_all(error.exit_code)
+        _abort_mpi_ranks(error.exit_code)
     return error.exit_code
 
 
 def _report(error: AnabranchError, rank: int) -> None:
-    """Say why `rank` fails; its number is in the sentence, unless the error names whose it is."""
-    sentence = f"anabranch: {error}" + ("" if rank == 0 or error.of_rank is not None else f" (rank {rank})")
+    """Report the error of `rank`, adding the rank number unless it is 0 or the message already names a rank."""
+    message = f"anabranch: {error}" + ("" if rank == 0 or error.of_rank is not None else f" (rank {rank})")
     lost = error.lost if isinstance(error, RunLost) else error.who if isinstance(error, PeerLost) else ""
-    Report(error.exit_code, sentence, lost).tell()
+    Report(error.exit_code, message, lost).tell()
 
 
-def _end_processes(error: AnabranchError) -> int:
-    """End as one of the ranks of torch.distributed, whose launcher ends the others; the first to fail says why."""
+def _abort_torch_ranks(error: AnabranchError) -> int:
+    """Abort a torch.distributed rank. The first rank to fail reports its error, and the launcher stops the others."""
     from anabranch.comm.processes import processes
 
     ranks, rank = processes("torch"), own_rank()
@@ -198,55 +219,59 @@ def _end_processes(error: AnabranchError) -> int:
     return error.exit_code
 
 
-def _let_rank_0_speak() -> None:
-    """Wait a little: where all ranks fail alike, rank 0 says so and ends the others before they repeat it."""
-    # Joining MPI waits for rank 0, which joins after it has spoken where it failed before: then its end is near.
+def _wait_for_rank_0() -> None:
+    """Wait briefly, so that if all ranks fail alike, rank 0 reports the error and aborts them before they repeat it."""
+    # Initializing MPI blocks until rank 0 joins. A failed rank 0 joins after reporting, just before it aborts.
     with contextlib.suppress(UsageError):
         importlib.import_module("anabranch.comm.mpi.world")
     time.sleep(REPEAT_SECONDS)
 
 
-def _leave(ending: SystemExit) -> int:
-    if isinstance(ending.code, str):
-        print(ending.code, file=sys.stderr)
-    code = ending.code if isinstance(ending.code, int) else int(ending.code is not None)
+def _handle_system_exit(system_exit: SystemExit) -> int:
+    if isinstance(system_exit.code, str):
+        print(system_exit.code, file=sys.stderr)
+    code = system_exit.code if isinstance(system_exit.code, int) else int(system_exit.code is not None)
     if code and started_ranks():
-        _end_all(code)
+        _abort_mpi_ranks(code)
     return code
 
 
-def _end_all(code: int) -> None:
+def _abort_mpi_ranks(code: int) -> None:
     try:
         from anabranch.comm.mpi import world as mpi_world
     except UsageError:
-        return  # no MPI library: there is nobody to end
+        return  # Without an MPI library there are no other ranks to abort.
     mpi_world.end_all(code)
 
 
-_OF_A_PLACE = frozenset({errno.EACCES, errno.EPERM, errno.EROFS, errno.ENAMETOOLONG, errno.ENOTDIR, errno.ELOOP})
-_OF_MEMORY = ("alloc_cpu", "not enough memory", "Storage size calculation overflowed")  # in torch's words
+_PATH_ERRNOS = frozenset({errno.EACCES, errno.EPERM, errno.EROFS, errno.ENAMETOOLONG, errno.ENOTDIR, errno.ELOOP})
+_OUT_OF_MEMORY_TEXTS = (
+    "alloc_cpu",
+    "not enough memory",
+    "Storage size calculation overflowed",
+)  # From torch's error messages.
 
 
 def refusal(error: Exception) -> AnabranchError | None:
-    """The sentence for `error`, if it is such a refusal.
+    """Return a user-facing error if `error` is a path, disk space or out-of-memory error, otherwise None.
 
-    A path is looked at in many places, any of which may meet a folder that this user must not enter.
+    These errors are translated centrally because almost any file access or allocation can raise them.
     """
-    if isinstance(error, OSError) and error.filename is not None and error.errno in _OF_A_PLACE:
-        return UsageError(f"{error.filename}: {error.strerror}; name another place, or change its permissions.")
+    if isinstance(error, OSError) and error.filename is not None and error.errno in _PATH_ERRNOS:
+        return UsageError(f"{error.filename}: {error.strerror}. Choose another path, or change its permissions.")
     if isinstance(error, OSError) and error.errno == errno.ENOSPC:
-        return AnabranchError("no space left for what is to be written: free some, then start again.")
-    if isinstance(error, MemoryError) or any(words in str(error) for words in _OF_MEMORY):
-        return AnabranchError("there is not enough memory: use a smaller model, smaller batches or fewer workers.")
+        return AnabranchError("No space left on the device. Free some disk space and try again.")
+    if isinstance(error, MemoryError) or any(words in str(error) for words in _OUT_OF_MEMORY_TEXTS):
+        return AnabranchError("Not enough memory. Use a smaller model, a smaller batch size or fewer workers.")
     return None
 
 
 @contextmanager
 def notices_as_lines() -> Iterator[None]:
-    """Print each notice once, on the first rank alone; other warnings are left as they are."""
-    said: set[str] = set()
+    """Print each `Notice` warning once, as one line on rank 0. Other warnings are shown as usual."""
+    printed: set[str] = set()
     with warnings.catch_warnings():
-        usual = warnings.showwarning
+        default_showwarning = warnings.showwarning
 
         def show(
             message: Warning | str,
@@ -257,9 +282,9 @@ def notices_as_lines() -> Iterator[None]:
             line: str | None = None,
         ) -> None:
             if not issubclass(category, Notice):
-                usual(message, category, filename, lineno, file, line)
-            elif str(message) not in said and own_rank() == 0:
-                said.add(str(message))
+                default_showwarning(message, category, filename, lineno, file, line)
+            elif str(message) not in printed and own_rank() == 0:
+                printed.add(str(message))
                 print(f"anabranch: note: {message}", file=sys.stderr, flush=True)
 
         warnings.showwarning = show
@@ -267,7 +292,7 @@ def notices_as_lines() -> Iterator[None]:
         yield
 
 
-def _value_of(option: str, arguments: Sequence[str]) -> str | None:
-    """What `option` is given last, for those who must know before all are parsed."""
+def _last_value_of(option: str, arguments: Sequence[str]) -> str | None:
+    """Return the last value passed to `option`, or None, without parsing the full command line."""
     words = [part for word in arguments for part in (word.split("=", 1) if word.startswith("--") else [word])]
     return dict(pairwise(words)).get(option)

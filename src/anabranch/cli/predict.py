@@ -1,4 +1,4 @@
-"""`anabranch predict`: what a trained model makes of new data, as a table."""
+"""`anabranch predict`: write the predictions of a trained model for new data as CSV."""
 
 import sys
 from collections.abc import Sequence
@@ -18,37 +18,36 @@ from anabranch.utils.formatting import COLUMNS
 from anabranch.utils.output import print_line
 
 DESCRIPTION = """\
-Predict classes or numbers for new data, and write them as CSV. Examples:
+Predict classes or values for new data, and write them as CSV.
 
+  Columns are matched by name and preprocessed as in training; other columns
+  are ignored. Each output row has the input's line number (the header is line
+  1) or file name, the prediction, and the true label if DATA has one. A
+  classifier adds the probability of each class. An unsupervised model writes
+  the activations of its top layer.
+
+Examples:
   anabranch predict runs/houses new.csv --out prices.csv
-  anabranch predict runs/pets pictures/
-
-Columns are found by their names, and treated as in training; others are left out. Each row of the result has its line \
-in DATA (the header is line 1) or its file, the prediction, and the true label if DATA has one. A classifier adds each \
-class's probability. A model that has learnt without labels writes its top layer's activities.
+  anabranch predict runs/pets images/
 """
 
-_SHOWN = 6  # lines of the result
+_PREVIEW_LINES = 6
 
 
 @dataclass(frozen=True)
 class Arguments:
-    """All options of `anabranch predict`."""
+    """Options of `anabranch predict`."""
 
     run: tyro.conf.Positional[Annotated[str, tyro.conf.arg(metavar="RUN")]]
-    """The run's folder."""
+    """Run directory."""
     data: tyro.conf.Positional[Annotated[str, tyro.conf.arg(metavar="DATA")]]
-    """A table, arrays, a picture, or a folder of pictures."""
+    """Input data: a table, an array file, an image or a directory of images."""
     out: Annotated[str | None, tyro.conf.arg(metavar="FILE.csv")] = None
-    """Where to write; - is the standard output. RUN/predictions.csv unless given. A file that exists is replaced."""
+    """Output file, replaced if it exists, or - for standard output. Default: RUN/predictions.csv."""
 
 
 def main(arguments: Sequence[str]) -> int:
-    """Run the command; return the exit code.
-
-    Raises:
-        AnabranchError: every foreseen failure.
-    """
+    """Run `anabranch predict` with the command-line `arguments` and return the exit code."""
     alone("predict")
     options = tyro.cli(Arguments, args=arguments, prog="anabranch predict", description=DESCRIPTION)
     trained = read_trained(Path(options.run))
@@ -56,7 +55,7 @@ def main(arguments: Sequence[str]) -> int:
     check_spared(trained, "--out", path, data=options.data)
     use_threads(trained.config)
     predictor = Predictor.of(trained)
-    if options.out == "-" or (path.exists() and not path.is_file()):  # a pipe
+    if options.out == "-" or (path.exists() and not path.is_file()):  # A pipe cannot be replaced or read back.
         with nullcontext(sys.stdout) if options.out == "-" else path.open("w", encoding="utf-8") as stream:
             write_predictions(predictor, options.data, stream)
         return 0
@@ -65,7 +64,7 @@ def main(arguments: Sequence[str]) -> int:
         count = write_predictions(predictor, options.data, file)
     say = print_line
     with path.open(encoding="utf-8") as file:
-        for line in islice(file, _SHOWN):
+        for line in islice(file, _PREVIEW_LINES):
             say(f"  {line.rstrip()}" if len(line) < COLUMNS else f"  {line[: COLUMNS - 3]}…")
     say(f"{count:,} prediction{'s' * (count > 1)} in {path}")
     return 0

@@ -1,6 +1,6 @@
-"""What the process has imported that the cells of an experiment are forked from: all that takes seconds."""
+"""Slow imports that the fork server loads once, so that the runs of an experiment start quickly."""
 
 from anabranch.cli import simulate, train  # noqa: F401
 from anabranch.objectives.warm import warm_up
 
-warm_up("float32")  # reads what Numba has compiled
+warm_up("float32")  # Loads Numba's compiled kernels.

@@ -1,4 +1,4 @@
-"""`anabranch report`: a page about what is in a folder, or in several."""
+"""`anabranch report`: write an HTML report for one or more result directories."""
 
 import dataclasses
 from collections.abc import Sequence
@@ -12,41 +12,44 @@ from anabranch.experiments.report.draw import PAGE, draw, draw_several
 from anabranch.utils.formatting import visible
 
 DESCRIPTION = """\
-Write a page with charts, report.html, from the records of a run, a simulation, a comparison or a reproduction alone. It
-is one file that needs no network. Several folders with runs make one page about all of them.
+Write an HTML report for a run, simulation, comparison or reproduction.
 
-  anabranch report runs/digits-dbn-…                         into that folder
-  anabranch report runs/first runs/second --out both.html    one page
+  The report is built from the saved records. It is a single file that works
+  offline.
+
+Write report.html into the run directory:
+  anabranch report RUN
+
+Write one report for several runs:
+  anabranch report runs/first runs/second --out both.html
 """
 
 
 @dataclasses.dataclass(frozen=True)
 class Arguments:
-    """All options of `anabranch report`."""
+    """Options of `anabranch report`."""
 
     folders: tyro.conf.Positional[Annotated[tuple[str, ...], tyro.conf.arg(metavar="DIR [DIR ...]")]]
-    """Folders of runs, or of one simulation, comparison or reproduction."""
+    """One or more run directories, or the directory of one simulation, comparison or reproduction."""
     out: Annotated[str | None, tyro.conf.arg(metavar="FILE.html")] = None
-    """The page; report.html in the folder, or of several folders in this one, unless given."""
+    """HTML file to write. Default: report.html in DIR, or in the current directory if there are several."""
 
 
 def main(arguments: Sequence[str]) -> int:
-    """Run the command; return the exit code.
-
-    Raises:
-        AnabranchError: every foreseen failure.
-    """
+    """Run `anabranch report` with the command-line `arguments` and return the exit code."""
     options = tyro.cli(Arguments, args=arguments, prog="anabranch report", description=DESCRIPTION)
     folders = [Path(folder) for folder in options.folders]
     if not folders:
-        raise UsageError("there is nothing to report: name the folder of a run, as in  anabranch report runs/…")
+        raise UsageError("No directory to report on. Pass a run directory, as in `anabranch report runs/NAME`.")
     if missing := [folder for folder in folders if not folder.is_dir()]:
-        raise UsageError(f"there is no folder {missing[0]}: name those that `anabranch train` and its like have made.")
+        raise UsageError(
+            f"Directory {missing[0]} does not exist. Pass the output directory of a command such as `anabranch train`."
+        )
     out = Path(options.out) if options.out is not None else None
     if out is not None and (out.is_dir() or not out.parent.is_dir()):
-        raise UsageError(f"--out {out} is no place for a file: name one in a folder that exists, such as {PAGE}.")
+        raise UsageError(f"Cannot write to --out {out}. Pass a file in an existing directory, such as {PAGE}.")
     if out is not None and out.suffix != ".html":
-        raise UsageError(f"a page ends in .html, which --out {out} does not: name a file such as {PAGE}.")
+        raise UsageError(f"--out {out} must end in .html. Pass a file name such as {PAGE}.")
     path = draw(folders[0], out) if len(folders) == 1 else draw_several(folders, out or Path(PAGE))
     print(f"{visible(str(path))} ({path.stat().st_size / 1e6:.1f} MB): open it in a browser")
     return 0

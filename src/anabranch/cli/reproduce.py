@@ -1,4 +1,4 @@
-"""`anabranch reproduce`: a paper's experiment, its tables and figures, with the paper's own numbers beside ours."""
+"""`anabranch reproduce`: rerun a paper's experiment and show the results next to the published numbers."""
 
 import dataclasses
 import shlex
@@ -27,90 +27,90 @@ from anabranch.utils.option_names import standardize_arguments
 from anabranch.utils.output import say
 
 DESCRIPTION = """\
-Run a paper's experiment and put its tables and figures beside the paper's own.
-Numbers of workers beyond this machine's cores are simulated, and are labelled so. Started again with the same --out, it
-goes on where it was.
+Rerun a paper's experiment and compare the results with the published ones.
 
-  anabranch reproduce alowaisheq2015 --quick              some minutes
-  anabranch reproduce ma2014 --jobs 2                     half an hour
-  anabranch reproduce dean2012 --quick                    some minutes
-  anabranch reproduce coates2013                          some minutes
-  anabranch reproduce dziwulski2016 --quick               some minutes
-  anabranch reproduce chilimbi2014 --quick                some minutes
-  anabranch reproduce melchior2016 --quick                some minutes
-  anabranch reproduce degrazia2012 --dtype bf16-mixed     hours, in bfloat16
-  anabranch reproduce degrazia2012 --repeats 1            one network of each figure; --repeats 5 goes on from there
-  anabranch reproduce degrazia2012 --quick --dtype auto   what is fast here
-  anabranch reproduce ma2014 --quick --world simulated    needs no MPI
-  anabranch reproduce ma2014 --quick --world mpi          insists on MPI
+  Runs with more workers than this machine has cores are simulated, and labeled
+  as such. To resume, run the same command with the same --out.
+
+Examples that take minutes:
+  anabranch reproduce alowaisheq2015 --quick
+  anabranch reproduce dean2012 --quick
+  anabranch reproduce coates2013
+  anabranch reproduce dziwulski2016 --quick
+  anabranch reproduce chilimbi2014 --quick
+  anabranch reproduce melchior2016 --quick
+  anabranch reproduce degrazia2012 --quick --dtype auto
+  anabranch reproduce ma2014 --quick --backend simulated   needs no MPI
+  anabranch reproduce ma2014 --quick --backend mpi         requires MPI
+
+Longer examples:
+  anabranch reproduce ma2014 --jobs 2                   half an hour
+  anabranch reproduce degrazia2012 --dtype bf16-mixed   hours, in bfloat16
+  anabranch reproduce degrazia2012 --repeats 1          one network per result
 """
 
 
 @dataclasses.dataclass(frozen=True)
 class Arguments:
-    """All options of `anabranch reproduce`."""
+    """Options of `anabranch reproduce`."""
 
     paper: tyro.conf.Positional[Annotated[str, tyro.conf.arg(metavar="PAPER")]]
-    """degrazia2012, ma2014, alowaisheq2015, dean2012, coates2013, dziwulski2016, chilimbi2014, melchior2016,
-    douillard2025 or douillard2026."""
+    """Paper to reproduce: degrazia2012, ma2014, alowaisheq2015, dean2012, coates2013, dziwulski2016,
+    chilimbi2014, melchior2016, douillard2025 or douillard2026."""
     quick: bool = False
-    """A shorter form, of minutes; it says what it leaves out."""
+    """Run a shorter version that takes minutes, and print what it omits."""
     repeats: Annotated[
         int | None, tyro.conf.arg(metavar="INT", help_behavior_hint="(default: as many as in the paper)")
     ] = None
-    """Networks (degrazia2012) or splits (alowaisheq2015) of every figure: few are done soon, and a larger number later,
-    with the same --out, runs no more than the others."""
+    """Number of networks (degrazia2012) or data splits (alowaisheq2015) behind each result.
+    Rerunning with a larger number and the same --out adds only the missing runs."""
     world: Annotated[World, tyro.conf.arg(name="backend")] = "auto"
-    """mpi: one and two workers are also timed on this machine's MPI; refused where that cannot be used.
-    simulated: nothing is started on MPI, and the tables leave out those rows.
-    auto: mpi where it can be used and there are two cores, else simulated.
-    More workers than cores are always simulated."""
+    """Whether to measure real MPI runs. Runs with more workers than cores are always simulated.
+    mpi: also time one and two workers on this machine's MPI, and fail if MPI is unavailable.
+    simulated: start nothing on MPI, and omit those rows from the tables.
+    auto: mpi if MPI is available and there are at least two cores, otherwise simulated. Alias: --world."""
     dtype: Annotated[Arithmetic | None, tyro.conf.arg(help_behavior_hint="(default: float32)")] = None
-    """Of the training in degrazia2012; the other papers fix their own.
-    bf16-mixed: bfloat16 matrix products with float32 weights.
-    auto: decided once for all runs, by what is fast here, and kept when the experiment goes on."""
+    """Training precision for degrazia2012. The other papers use a fixed precision.
+    bf16-mixed: bfloat16 matmuls with float32 weights.
+    auto: choose by the speed of this machine, once for all runs, and keep the choice on resume."""
     jobs: Annotated[int | None, tyro.conf.arg(metavar="INT", help_behavior_hint="(default: one for each core)")] = None
-    """Runs at the same time, each on one core."""
+    """Number of runs to execute in parallel, each on one core."""
     out: Annotated[
         str | None, tyro.conf.arg(metavar="DIR", help_behavior_hint="(default: reproductions/PAPER, or PAPER-quick)")
     ] = None
-    """Where the results go."""
+    """Output directory."""
 
 
 def main(arguments: Sequence[str]) -> int:
-    """Run the command; return the exit code.
-
-    Raises:
-        AnabranchError: every foreseen failure.
-    """
+    """Run `anabranch reproduce` with the command-line `arguments` and return the exit code."""
     if started_ranks():
-        raise UsageError("anabranch reproduce starts MPI by itself: start it without mpirun or srun.")
+        raise UsageError("`anabranch reproduce` starts its own MPI ranks. Run it without mpirun or srun.")
     options = parse(arguments)
-    paper = _checked(options)
+    paper = _get_checked_paper(options)
     unmeasured = why_unmeasured(options.world)
     folder = Path(options.out or f"reproductions/{options.paper}{'-quick' if options.quick else ''}")
     console = Console()
     RunDirectory(folder).check_no_run()
     make_folder(folder)
     scope = Scope(options.quick, options.repeats, measured=not unmeasured)
-    _announce(paper, scope, unmeasured, console)
+    _print_header(paper, scope, unmeasured, console)
     scope = with_dtype(scope, options.dtype or scope.dtype, paper, folder / "cells")
     reproduction = Reproduction(paper, scope, folder, unmeasured)
     try:
         outcomes = reproduction.run(options.jobs or cores(), console)
     except AnabranchError as error:
-        _show_partial(reproduction, console)
+        _print_partial_results(reproduction, console)
         if isinstance(error, Interrupted):
             raise Interrupted(error.exit_code - 128, _format_resume_hint(options, folder)) from error
         raise
     findings = reproduction.make_findings(outcomes)
     reproduction.write(outcomes, findings)
-    _show(findings, folder, console)
+    _print_results(findings, folder, console)
     return 0
 
 
 def parse(arguments: Sequence[str]) -> Arguments:
-    """The options. Exits with code 2 and a message for one that does not exist or has the wrong type."""
+    """Parse the options of `anabranch reproduce`. Exit with code 2 for an unknown option or an invalid value."""
     return tyro.cli(
         Arguments,
         args=standardize_arguments(arguments),
@@ -120,8 +120,8 @@ def parse(arguments: Sequence[str]) -> Arguments:
     )
 
 
-def _checked(options: Arguments) -> Paper:
-    """The paper that is asked for, if its options fit it."""
+def _get_checked_paper(options: Arguments) -> Paper:
+    """Return the requested paper, after checking that it supports the other options."""
     if options.paper not in PAPERS:
         raise unknown_name("paper", options.paper, PAPERS)
     if options.jobs is not None and options.jobs < 1:
@@ -129,9 +129,9 @@ def _checked(options: Arguments) -> Paper:
     paper = PAPERS[options.paper]
     _check_repeats(options, paper)
     if options.world == "mpi" and paper.cells(Scope()) == paper.cells(Scope(measured=False)):
-        raise UsageError(f"{options.paper} measures nothing on MPI: leave --world out.")
+        raise UsageError(f"{options.paper} has no MPI measurements. Remove --backend mpi.")
     if options.dtype is not None and paper.fixed_dtype is not None:
-        raise UsageError(f"the figures of {options.paper} rest on training in {paper.fixed_dtype}: leave --dtype out.")
+        raise UsageError(f"{options.paper} always trains in {paper.fixed_dtype}. Remove --dtype.")
     return paper
 
 
@@ -139,34 +139,34 @@ def _check_repeats(options: Arguments, paper: Paper) -> None:
     if options.repeats is None:
         return
     if options.quick:
-        raise UsageError("--quick has a number of repeats of its own: leave one of --quick and --repeats out.")
+        raise UsageError("--repeats cannot be combined with --quick, which sets its own repeats. Remove one of them.")
     if paper.repeats is None:
-        raise UsageError(f"{options.paper} repeats nothing: leave --repeats out.")
+        raise UsageError(f"{options.paper} has no repeated runs. Remove --repeats.")
     if not 1 <= options.repeats <= paper.repeats.count:
-        many = f"from 1 to {paper.repeats.count} {paper.repeats.what}"
-        raise UsageError(f"--repeats of {options.paper} are {many}, not {options.repeats}.")
+        valid_range = f"from 1 to {paper.repeats.count} {paper.repeats.what}"
+        raise UsageError(f"--repeats for {options.paper} must be {valid_range}, not {options.repeats}.")
 
 
-def _show_partial(reproduction: Reproduction, console: Console) -> None:
-    """Print the tables that the finished runs suffice for, and write them unless complete results exist."""
+def _print_partial_results(reproduction: Reproduction, console: Console) -> None:
+    """Print the tables whose runs have all finished, and write them unless complete results already exist."""
     outcomes, total, folder = reproduction.read_finished(), len(reproduction.cells), reproduction.folder
     findings = reproduction.make_findings(outcomes)
     for table in findings.tables:
-        console.print(_for_terminal(table))
+        console.print(_to_terminal_table(table))
     if findings.tables and not has_whole_results(folder):
         reproduction.write(outcomes, findings)
-        say(console, f"of {total} runs {len(outcomes)} are finished; what lacks no run is in {folder}:")
-        _name_files(findings, folder, console)
+        say(console, f"{len(outcomes)} of {total} runs finished; partial results in {folder}:")
+        _finish_output_files(findings, folder, console)
     else:
         say(console, f"{len(outcomes)} of {total} runs finished")
 
 
-def _announce(paper: Paper, scope: Scope, unmeasured: str, console: Console) -> None:
+def _print_header(paper: Paper, scope: Scope, unmeasured: str, console: Console) -> None:
     say(console, paper.title)
-    if cuts := left_out(paper, scope):
-        say(console, f"{'the quick form' if scope.quick else 'in part'}: {'; '.join(cuts)}")
+    if omissions := left_out(paper, scope):
+        say(console, f"{'quick version' if scope.quick else 'partial version'}: {'; '.join(omissions)}")
     if unmeasured:
-        say(console, f"nothing is measured on MPI ({unmeasured})")
+        say(console, f"skipping MPI measurements ({unmeasured})")
 
 
 def _format_resume_hint(options: Arguments, folder: Path) -> str:
@@ -174,28 +174,28 @@ def _format_resume_hint(options: Arguments, folder: Path) -> str:
     words += ["--repeats", str(options.repeats)] if options.repeats else []
     words += ["--backend", options.world] if options.world != "auto" else []
     words += ["--dtype", options.dtype] if options.dtype else []
-    return f"stopped; finished runs are kept: go on with  {shlex.join([*words, '--out', str(folder)])}"
+    return f"Stopped. Finished runs are kept. Resume with  {shlex.join([*words, '--out', str(folder)])}"
 
 
-def _show(findings: Findings, folder: Path, console: Console) -> None:
+def _print_results(findings: Findings, folder: Path, console: Console) -> None:
     for table in findings.tables:
-        console.print(_for_terminal(table))
+        console.print(_to_terminal_table(table))
     for note in findings.notes:
         say(console, note)
     say(console, f"results in {folder}:")
-    _name_files(findings, folder, console)
+    _finish_output_files(findings, folder, console)
     for line in answer(findings):
         say(console, line)
 
 
-def _name_files(findings: Findings, folder: Path, console: Console) -> None:
+def _finish_output_files(findings: Findings, folder: Path, console: Console) -> None:
     pictures = ", ".join(f"{picture.name}.png" for picture in findings.pictures)
     say(console, f"  results.md, results.json, {pictures}".rstrip(", "))
     write_page(folder)
 
 
-def _for_terminal(table: Comparison) -> Table:
-    """Without the columns that say nothing here: 80 characters have no room for them."""
+def _to_terminal_table(table: Comparison) -> Table:
+    """Return a terminal table without the empty or trivial columns, so that it fits in 80 characters."""
     heads, rows = table.cells()
     informative = [
         any(cells) and not (head == "runs" and set(cells) <= {"", "1"})

@@ -1,4 +1,4 @@
-"""`anabranch runs`: what has been run, and what of it can be deleted. No torch."""
+"""`anabranch runs`: list runs and delete files that they no longer need. This module does not import torch."""
 
 import dataclasses
 import time
@@ -25,10 +25,11 @@ from anabranch.training.listing import (
 from anabranch.training.measure import DOUBT
 from anabranch.utils.formatting import COLUMNS, counted, digits, seconds_text, visible
 
-WHAT = 42  # columns
+DESCRIPTION_WIDTH = 42
 DESCRIPTION = """\
-List the runs in a folder and below it, the newest last.
+List the runs in a directory and its subdirectories, newest last.
 
+Examples:
   anabranch runs
   anabranch runs experiments --clean
 """
@@ -36,77 +37,74 @@ List the runs in a folder and below it, the newest last.
 
 @dataclasses.dataclass(frozen=True)
 class Arguments:
-    """All options of `anabranch runs`."""
+    """Options of `anabranch runs`."""
 
     folder: tyro.conf.Positional[Annotated[str, tyro.conf.arg(metavar="DIR")]] = "runs"
-    """Where to look."""
+    """Directory to search for runs."""
     clean: tyro.conf.FlagCreatePairsOff[bool] = False
-    """Delete the checkpoints of finished runs, and runs that died before any checkpoint. It lists them and asks."""
+    """Delete the checkpoints of finished runs, and runs that failed before their first checkpoint.
+    Lists them and asks for confirmation first."""
     yes: tyro.conf.FlagCreatePairsOff[bool] = False
-    """With --clean: do not ask."""
+    """Skip the confirmation of --clean."""
 
 
 def main(arguments: Sequence[str]) -> int:
-    """Run the command; return the exit code.
-
-    Raises:
-        AnabranchError: every foreseen failure.
-    """
+    """Run `anabranch runs` with the command-line `arguments` and return the exit code."""
     options = tyro.cli(Arguments, args=arguments, prog="anabranch runs", description=DESCRIPTION)
     folder = Path(options.folder)
     if options.yes and not options.clean:
-        raise UsageError("--yes answers the question of --clean: give both, or neither.")
+        raise UsageError("--yes only applies to --clean. Add --clean, or remove --yes.")
     if not folder.is_dir() and options.folder != Arguments.folder:
-        raise UsageError(f"{folder} is no folder: name one that holds runs.")
+        raise UsageError(f"{folder} is not a directory. Pass a directory that contains runs.")
     entries = sorted(find_entries(folder), key=lambda entry: get_start_time(entry.path))
     if not entries:
-        print(visible(f"no runs in {folder}: name another folder, or begin with  anabranch train"))
+        print(visible(f"No runs in {folder}. Pass another directory, or start with `anabranch train`."))
     elif options.clean:
         _clean(entries, asking=not options.yes)
     else:
-        _list(entries, folder)
+        _print_runs(entries, folder)
     return 0
 
 
-def _list(entries: Sequence[Entry], folder: Path) -> None:
-    print(f"{'when':18}folder")
-    print(_row(("data", "model", "strategy x workers"), "result", "time", "size", "state"))
+def _print_runs(entries: Sequence[Entry], folder: Path) -> None:
+    print(f"{'started':18}directory")
+    print(_format_row(("data", "model", "strategy x workers"), "result", "time", "size", "state"))
     print("-" * COLUMNS)
-    sizes = [_bytes(files_in(entry.path)) for entry in entries]
+    sizes = [_total_bytes(files_in(entry.path)) for entry in entries]
     for entry, size in zip(entries, sizes, strict=True):
         when = time.strftime("%Y-%m-%d %H:%M", time.localtime(get_start_time(entry.path)))
-        print(f"{when}  {_cut(str(entry.path.relative_to(folder)), COLUMNS - 18)}")
-        took = "-" if entry.seconds is None else seconds_text(entry.seconds)
-        print(_row(entry.description, entry.result or "-", took, _size(size), entry.state))
+        print(f"{when}  {_shorten(str(entry.path.relative_to(folder)), COLUMNS - 18)}")
+        duration = "-" if entry.seconds is None else seconds_text(entry.seconds)
+        print(_format_row(entry.description, entry.result or "-", duration, _format_size(size), entry.state))
     if any(entry.result.startswith(LIKELIHOOD_PREFIX) for entry in entries):
-        print(f"{LIKELIHOOD_PREFIX}: log-likelihood in nats, higher is better; ≥ a lower bound; {DOUBT} not quotable")
-    print(f"{counted(len(entries), 'run')}, {_size(sum(sizes))}")
+        print(f"{LIKELIHOOD_PREFIX}: log-likelihood in nats, higher is better; ≥ lower bound; {DOUBT} unreliable")
+    print(f"{counted(len(entries), 'run')}, {_format_size(sum(sizes))}")
 
 
-def _row(what: Sequence[str], error: str, took: str, size: str, state: str) -> str:
-    room = WHAT - max(0, len(error) - 8)
-    return f"  {set_cell_size(_what(what, room), room)} {error:>8} {took:>8} {size:>7}  {state}"
+def _format_row(description: Sequence[str], error: str, duration: str, size: str, state: str) -> str:
+    width = DESCRIPTION_WIDTH - max(0, len(error) - 8)
+    return f"  {set_cell_size(_fit_description(description, width), width)} {error:>8} {duration:>8} {size:>7}  {state}"
 
 
-def _what(parts: Sequence[str], room: int) -> str:
-    """The longest parts give way."""
-    texts = (", ".join(_cut(part, width) for part in parts) for width in range(room, 0, -1))
-    return next(text for text in texts if cell_len(text) <= room)
+def _fit_description(parts: Sequence[str], width: int) -> str:
+    """Join `parts` with commas, shortening the longest ones until the text fits in `width` columns."""
+    texts = (", ".join(_shorten(part, part_width) for part in parts) for part_width in range(width, 0, -1))
+    return next(text for text in texts if cell_len(text) <= width)
 
 
-def _cut(text: str, width: int) -> str:
-    """Without its middle: names differ at their ends."""
+def _shorten(text: str, width: int) -> str:
+    """Shorten `text` to `width` columns by removing its middle, because names tend to differ at their ends."""
     text, half = visible(text), (width - 1) // 2
     if cell_len(text) <= width:
         return text
     return f"{set_cell_size(text, width - 1 - half)}…{set_cell_size(text[::-1], half)[::-1]}"
 
 
-def _bytes(files: Iterable[Path]) -> int:
+def _total_bytes(files: Iterable[Path]) -> int:
     return sum(stat.st_size for stat in stat_existing(files))
 
 
-def _size(count: int) -> str:
+def _format_size(count: int) -> str:
     units = (("TB", 1e12), ("GB", 1e9), ("MB", 1e6), ("kB", 1e3))
     return next((f"{digits(count / unit)} {name}" for name, unit in units if count >= 0.9995 * unit), f"{count} B")
 
@@ -114,27 +112,27 @@ def _size(count: int) -> str:
 def _clean(entries: Sequence[Entry], *, asking: bool) -> None:
     sizes: dict[Waste, int] = {}
     for entry in entries:
-        if found := {waste: _bytes(waste.files) for waste in find_waste(entry)}:
-            what = "run that died unsaved" if any(waste.dead for waste in found) else "checkpoints, finished"
-            print(f"{_size(sum(found.values())):>7}  {what}  {_cut(str(entry.path), COLUMNS - 32)}")
-            sizes |= found
+        if deletable := {waste: _total_bytes(waste.files) for waste in find_waste(entry)}:
+            label = "failed, no checkpoint" if any(waste.dead for waste in deletable) else "unneeded checkpoints "
+            print(f"{_format_size(sum(deletable.values())):>7}  {label}  {_shorten(str(entry.path), COLUMNS - 32)}")
+            sizes |= deletable
     if any(entry.state == "stopped" for entry in entries):
-        print(f"stopped runs stay if they have a checkpoint or wrote in the last {QUIET_MINUTES} minutes")
+        print(f"keeping stopped runs that have a checkpoint or were active in the last {QUIET_MINUTES} min")
     if not sizes:
         print("nothing to delete")
-    elif asking and not _agrees(f"Delete {_size(sum(sizes.values()))}? [y/N] "):
+    elif asking and not _confirm(f"Delete {_format_size(sum(sizes.values()))}? [y/N] "):
         print("nothing was deleted")
     else:
         for waste in list(sizes):
             if not delete(waste):
-                print(visible(f"{waste.run} has changed since, and is kept"))
+                print(visible(f"keeping {waste.run}, which changed after it was listed"))
                 del sizes[waste]
-        print(f"deleted {_size(sum(sizes.values()))}")
+        print(f"deleted {_format_size(sum(sizes.values()))}")
 
 
-def _agrees(question: str) -> bool:
+def _confirm(question: str) -> bool:
     try:
         return input(question).strip().lower() in ("y", "yes")
     except EOFError:
         print()
-        raise UsageError("nobody answered, and nothing was deleted: add --yes to delete without asking.") from None
+        raise UsageError("Could not read a confirmation, so nothing was deleted. Add --yes to skip it.") from None

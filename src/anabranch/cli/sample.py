@@ -1,4 +1,4 @@
-"""`anabranch sample`: pictures from a trained deep belief network, of all it knows or of one class."""
+"""`anabranch sample`: generate images from a trained deep belief network, optionally of a given class."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -30,18 +30,23 @@ from anabranch.utils.formatting import counted
 from anabranch.utils.output import print_line
 
 DESCRIPTION = """\
-Let a trained deep belief network dream up pictures: block Gibbs sampling in its top RBM, from random states, then one
-pass down to the pixels. Examples:
+Generate images from a trained deep belief network.
 
-  anabranch sample runs/mnist-dbn-…                  64 pictures of anything
-  anabranch sample runs/mnist-dbn-… --class 3        64 pictures of a 3
-  anabranch sample runs/mnist-dbn-… --class all      8 of each class, a row a class
-  anabranch sample runs/mnist-dbn-… --layer 1        from the lowest RBM alone
+  This runs block Gibbs sampling in the top RBM from random states, then one
+  pass down to the pixels.
 
-It samples the RBMs as they were before fine-tuning, for back-propagation leaves no model of the pixels. They have seen
-no labels; --class therefore reads the run's training data, adds label units to the RBM (its own weights stay as they
-are), learns their weights by persistent contrastive divergence, and keeps the class's unit on while the chains run
-(Hinton, Osindero & Teh 2006; Tieleman 2008).
+  Sampling uses the RBMs from before fine-tuning, because backpropagation does
+  not preserve the generative model. These RBMs have seen no labels. --class
+  therefore reads the training data, adds label units to the RBM, and trains
+  only their weights by persistent contrastive divergence. It then clamps the
+  unit of the class during sampling (Hinton, Osindero & Teh 2006; Tieleman
+  2008).
+
+Examples:
+  anabranch sample RUN               64 images of any class
+  anabranch sample RUN --class 3     64 images of class 3
+  anabranch sample RUN --class all   8 images per class, one row each
+  anabranch sample RUN --layer 1     sample from the lowest RBM only
 """
 
 _CHAINS = int.from_bytes(b"chains")
@@ -50,51 +55,47 @@ COUNT, COUNT_EACH = 64, 8
 
 @dataclass(frozen=True)
 class Arguments:
-    """All options of `anabranch sample`."""
+    """Options of `anabranch sample`."""
 
     run: tyro.conf.Positional[Annotated[str, tyro.conf.arg(metavar="RUN")]]
-    """The run's folder."""
+    """Run directory."""
     layer: Annotated[int | None, tyro.conf.arg(metavar="INT")] = None
-    """The RBM in which the chains run; 1 is the lowest; the top one unless given."""
+    """RBM layer to run the Gibbs chains in, where 1 is the lowest. Default: the top layer."""
     label: Annotated[str | None, tyro.conf.arg(name="class", metavar="NAME|all")] = None
-    """Pictures of one class, as the data call it, or of each."""
+    """Generate images of the class with this name, or of every class (all)."""
     data: Annotated[str | None, tyro.conf.arg(metavar="PATH")] = None
-    """Where the run's data are now, if they have moved."""
+    """New path of the run's dataset, if it has moved."""
     count: Annotated[int | None, tyro.conf.arg(metavar="INT")] = None
-    """Pictures; 64 unless given. With --class all, of each class; 8 unless given."""
+    """Number of images, per class with --class all. Default: 64, or 8 with --class all."""
     steps: int = 1000
-    """Steps of each chain. The first ones still show the random start."""
+    """Number of Gibbs steps per chain. With few steps, the images still show the random initial state."""
     temperatures: int = 1
-    """Parallel tempering: each chain swaps with hotter ones, by which it passes between modes."""
+    """Number of temperatures for parallel tempering. Swaps with hotter chains help a chain move between modes."""
     seed: int = 0
-    """Of all randomness; the same seed gives the same pictures."""
+    """Random seed. The same seed gives the same images."""
     out: Annotated[str | None, tyro.conf.arg(metavar="FILE.png")] = None
-    """The picture; samples.png in the run's folder unless given. Its numbers lie beside it, as .safetensors. Files
-    that exist are replaced."""
+    """Image file to write. The pixel values are saved next to it as .safetensors. Existing files are replaced.
+    Default: samples.png in the run directory."""
 
 
 def main(arguments: Sequence[str]) -> int:
-    """Run the command; return the exit code.
-
-    Raises:
-        AnabranchError: every foreseen failure.
-    """
+    """Run `anabranch sample` with the command-line `arguments` and return the exit code."""
     alone("sample")
     options = tyro.cli(Arguments, args=arguments, prog="anabranch sample", description=DESCRIPTION)
     trained = read_trained(Path(options.run))
-    dbn, layer = _checked(options, trained)
+    dbn, layer = _check_options(options, trained)
     out = checked_out(options.out, trained, "samples.png", ".safetensors", data=options.data)
     use_threads(trained.config)
-    data = _data(options, trained)
+    data = _load_training_set(options, trained)
     clamping = None
     if options.label is not None and data is not None:
         classes = find_classes(data, options.label)
-        each = options.count or (COUNT_EACH if options.label == "all" else COUNT)
-        clamping = learn_clamping(dbn, layer, data, classes, each, steps=LEARNING_STEPS, seed=options.seed)
+        per_class = options.count or (COUNT_EACH if options.label == "all" else COUNT)
+        clamping = learn_clamping(dbn, layer, data, classes, per_class, steps=LEARNING_STEPS, seed=options.seed)
     count = len(clamping.labels) if clamping else options.count or COUNT
     name = layer_name(layer - 1, dbn.layers[layer - 1])
     print_line(f"{counted(count, 'chain')} of {counted(options.steps, 'Gibbs step')} in {name}")
-    pictures = sample(
+    images = sample(
         dbn,
         layer,
         count,
@@ -104,27 +105,25 @@ def main(arguments: Sequence[str]) -> int:
         course=show_progress("Gibbs steps"),
         temperatures=options.temperatures,
     )
-    shape = picture_shape(pictures.shape[1], (data.image_shape or data.shape) if data else None)
+    shape = picture_shape(images.shape[1], (data.image_shape or data.shape) if data else None)
     metadata = {"run": options.run, "steps": options.steps, "seed": options.seed, "layer": options.layer}
-    write_samples(
-        out, trained, pictures, clamping, shape=shape, row_per_class=options.label == "all", metadata=metadata
-    )
-    _conclude(out, trained, pictures, clamping)
+    write_samples(out, trained, images, clamping, shape=shape, row_per_class=options.label == "all", metadata=metadata)
+    _print_summary(out, trained, images, clamping)
     return 0
 
 
-def _checked(options: Arguments, trained: Trained) -> tuple[DBN, int]:
-    """The stack, and the number of the layer."""
+def _check_options(options: Arguments, trained: Trained) -> tuple[DBN, int]:
+    """Validate the options, and return the run's DBN and the 1-based number of the layer to sample in."""
     dbn = trained.dbn
     if dbn is None:
         raise UsageError(
-            f"the model of {options.run} is {trained.config.model.model}, which knows classes but no pictures: "
-            "give the run of a dbn."
+            f"Cannot sample from {options.run}, because its model {trained.config.model.model} is not generative. "
+            "Pass a run that trained a DBN."
         )
     if trained.config.training.pretraining != "contrastive":
         raise UsageError(
-            f"the layers of {options.run} were trained as denoising autoencoders, which have no distribution to sample "
-            "from: give a run with --pretraining contrastive."
+            f"Cannot sample from {options.run}, because its layers are denoising autoencoders, which define no "
+            "distribution. Pass a run trained with --pretraining contrastive."
         )
     for name, value in (
         ("--count", options.count),
@@ -134,15 +133,15 @@ def _checked(options: Arguments, trained: Trained) -> tuple[DBN, int]:
         if value is not None and value < 1:
             raise UsageError(f"{name} must be 1 or more, not {value}.")
     if options.label is not None and options.temperatures > 1:
-        raise UsageError("--temperatures does not go with --class: leave one out.")
+        raise UsageError("--temperatures cannot be combined with --class. Remove one of them.")
     layer = len(dbn.layers) if options.layer is None else options.layer
     if not 1 <= layer <= len(dbn.layers):
-        raise UsageError(f"--layer must be from 1 to {len(dbn.layers)}, the top one of {options.run}, not {layer}.")
+        raise UsageError(f"--layer must be from 1 to {len(dbn.layers)} for {options.run}, not {layer}.")
     return dbn, layer
 
 
-def _data(options: Arguments, trained: Trained) -> Selection | None:
-    """The run's training data; None where they cannot be read and are not needed."""
+def _load_training_set(options: Arguments, trained: Trained) -> Selection | None:
+    """Load the run's training set. Return None if it is unreadable and neither --class nor --data requires it."""
     config = trained.config
     if options.data is not None:
         config = config.changed(data=options.data)
@@ -151,13 +150,13 @@ def _data(options: Arguments, trained: Trained) -> Selection | None:
     except AnabranchError as error:
         if options.label is not None or options.data is not None:
             raise
-        print_line(f"the run's data cannot be read, which would tell the shape of a picture: {error}")
+        print_line(f"cannot read the run's data to determine the image shape: {error}")
         return None
 
 
-def _conclude(out: Path, trained: Trained, pictures: Tensor, clamping: Clamping | None) -> None:
+def _print_summary(out: Path, trained: Trained, images: Tensor, clamping: Clamping | None) -> None:
     if clamping is not None and trained.network is not None:
         with torch.no_grad():
-            right = int((trained.network(pictures).argmax(dim=1) == clamping.labels).sum())
-        print_line(f"the run's classifier takes {right} of {len(pictures)} for what they are meant to be")
-    print_line(f"{counted(len(pictures), 'picture')} in {out}, their numbers in {out.with_suffix('.safetensors').name}")
+            correct = int((trained.network(images).argmax(dim=1) == clamping.labels).sum())
+        print_line(f"the run's classifier assigns {correct} of {len(images)} images to the requested class")
+    print_line(f"{counted(len(images), 'image')} in {out}, pixel values in {out.with_suffix('.safetensors').name}")

@@ -1,4 +1,4 @@
-"""`anabranch train`: one run, in one process, in a simulated world, or on ranks of MPI or torch.distributed."""
+"""`anabranch train`: train one model in a single process, on simulated workers, on MPI or on torch.distributed."""
 
 import shlex
 from collections.abc import Sequence
@@ -35,24 +35,26 @@ from anabranch.utils.notices import notice
 from anabranch.utils.status import logger
 from anabranch.utils.watchdog import watched
 
-SURVIVING_RESTARTS = 3  # for deaths that the others cannot outlive: at the start, or on another MPI
-DESCRIPTION = "Train a model and evaluate it. These are all options."
+SURVIVING_RESTARTS = 3  # For failures that --survive cannot handle: during startup, or with an unsupported MPI.
+DESCRIPTION = "Train a model and evaluate it. All options are listed below."
 SHORT_HELP = """\
-Train a model and evaluate it. The options that most people need:
+Train a model and evaluate it. The most common options:
 
-  --data NAME|PATH       digits, mnist, a table (.csv), or a folder of pictures
-  --target COLUMN        what to predict: classes or numbers
-  --ignore COLUMNS       what not to learn from, with commas between
-  --model NAME           dbn, or mlp with --target; cnn; sizes: mlp:784-500-10
-  --epochs N             passes over the data (20)
-  --learning-rate RATE   or --lr; chosen for you unless given
-  --batch-size N         likewise
-  --max-seconds S        a time limit, for a first try; or --sample 0.1
-  --workers N            simulated, unless --world mpi or torch
-  --processes N          that carry the workers; the result stays the same
-  --strategy NAME        how workers learn together: averaging, allreduce, …
-  --out DIR              the run's folder (runs/DATA-MODEL-DATE)
-  --resume DIR           go on with a run that was stopped or killed
+  --data NAME|PATH      digits, mnist, a table (.csv) or a directory of images
+  --target COLUMN       column to predict (classification or regression)
+  --ignore COLUMNS      comma-separated columns to exclude from the features
+  --model NAME          dbn, mlp, cnn, mlp:784-500-10 or module:function.
+                        Default: dbn, or mlp with --target.
+  --epochs N            passes over the data. Default: 20.
+  --learning-rate RATE  or --lr. Default: chosen automatically.
+  --batch-size N        examples per worker. Default: chosen automatically.
+  --max-seconds S       time limit for a quick trial; see also --subsample 0.1
+  --workers N           number of workers. Default: 1.
+  --backend NAME        simulated, mpi or torch (torch.distributed)
+  --processes N         number of processes to multiplex the workers on
+  --strategy NAME       averaging (local SGD, FedAvg), allreduce (DDP), …
+  --out DIR             run directory. Default: runs/DATA-MODEL-DATE.
+  --resume DIR          resume a run that was stopped or killed
 
 Examples:
 
@@ -60,21 +62,17 @@ Examples:
   anabranch train --data houses.csv --target price --out runs/houses
   anabranch train --data mnist --model cnn --device cuda
   anabranch train --workers 8 --strategy averaging --every 16
-  anabranch train --workers 4 --world mpi --max-restarts 3
+  anabranch train --workers 4 --backend mpi --max-restarts 3
   mpirun -n 4 anabranch train --strategy allreduce
   torchrun --nproc-per-node 4 -m anabranch train
 
-Then:  anabranch evaluate RUN,  anabranch predict RUN new.csv
-All options follow with --help; -h ends here.
+Next steps:  anabranch evaluate RUN,  anabranch predict RUN new.csv
+-h shows only this summary. --help also lists all options.
 """
 
 
 def main(arguments: Sequence[str]) -> int:
-    """Run the command; return the exit code.
-
-    Raises:
-        AnabranchError: every foreseen failure.
-    """
+    """Run `anabranch train` with the command-line `arguments` and return the exit code."""
     if {"-h", "--help"} & set(arguments) and own_rank() == 0:
         print(SHORT_HELP, flush=True)
     if "-h" in arguments:
@@ -86,36 +84,36 @@ def main(arguments: Sequence[str]) -> int:
     config = as_config(options)
     if config["sample"] is not None and not any("sample" in find(name).takes for name in config.strategy_names):
         config = config.changed(sample=None, subsample=config["sample"])
-    undecided = is_open(config)
-    if options.cluster is not None and not undecided:
+    is_auto_parallel = is_open(config)
+    if options.cluster is not None and not is_auto_parallel:
         raise UsageError(
-            "--cluster has the prices for --split auto, and nothing else here asks for them: leave it out."
+            f"`anabranch train` only uses --cluster to plan --model-parallel auto. To train on a simulated cluster, "
+            f"run `anabranch simulate --cluster {shlex.quote(options.cluster)}`."
         )
-    if (
-        options.resume is None and not options.overwrite and config.run.out and own_rank() == 0
-    ):  # which makes the folder
+    # Only rank 0 checks, because it creates the directory and the other ranks could find it already in use.
+    if options.resume is None and not options.overwrite and config.run.out and own_rank() == 0:
         RunDirectory(Path(config.run.out)).check_free()
     if options.resume is not None:
         folder = RunDirectory(Path(options.resume))
         saved = load_run_config(folder)
-        config = resume_config(folder, saved, config.changed(**decisions(saved)) if undecided else config)
+        config = resume_config(folder, saved, config.changed(**decisions(saved)) if is_auto_parallel else config)
         config = use_current_processes(config, arguments)
-    elif undecided:
+    elif is_auto_parallel:
         config = shared_out(config, options.cluster)
     if config.parallel.world == "mpi":
         refuse_torchrun(shlex.join(["anabranch", "train", *arguments]))
-    chosen, config = config.parallel.world != "auto", with_world(config)
-    if not chosen and config.parallel.world not in PROCESSES:
+    is_backend_set, config = config.parallel.world != "auto", with_world(config)
+    if not is_backend_set and config.parallel.world not in PROCESSES:
         warn_of_unused_processes()
-    given = for_ranks(arguments, config) if undecided else arguments
-    words = ["train", *given, "--backend", config.parallel.world]
-    if start := make_launcher(config):
+    rank_arguments = for_ranks(arguments, config) if is_auto_parallel else arguments
+    command = ["train", *rank_arguments, "--backend", config.parallel.world]
+    if launcher := make_launcher(config):
         check_restarts(options.max_restarts, starting=True)
-        most = options.max_restarts or SURVIVING_RESTARTS * config.parallel.survive
-        return run_with_restarts(start, words, most, options.resume)
+        max_restarts = options.max_restarts or SURVIVING_RESTARTS * config.parallel.survive
+        return run_with_restarts(launcher, command, max_restarts, options.resume)
     check_restarts(options.max_restarts, starting=False)
     if config.parallel.survive and config.parallel.world not in PROCESSES:
-        notice("--survive has no effect in one process.")
+        notice("--survive has no effect in a single process.")
     with watched() if config.parallel.survive and config.parallel.world in PROCESSES else nullcontext():
         train_in_this_process(
             config,
@@ -123,7 +121,7 @@ def main(arguments: Sequence[str]) -> int:
             resume=options.resume is not None,
             overwrite=options.overwrite,
             test_each_epoch=wanted(),
-            agree=agreed if undecided else None,
+            agree=agreed if is_auto_parallel else None,
         )
     return 0
 
@@ -132,5 +130,5 @@ def _print_results(folder: RunDirectory, summary: dict[str, Any]) -> None:
     for line in sentences(summary, folder):
         logger.info(line)
     write_page(folder.path)
-    if last := answer(summary):
-        logger.info(last)
+    if headline := answer(summary):
+        logger.info(headline)

@@ -1,1 +1,1 @@
-"""A run's options as data, and what follows from options alone."""
+"""The options of a training run: their schema, parsing, defaults and validation."""

@@ -1,137 +1,190 @@
-"""From command-line arguments to a `Config`: defaults, then a preset, a file, and the options themselves."""
+"""Parsing of command-line arguments into a `Config`, on top of the defaults, a preset and a config file."""
 
 import argparse
 import dataclasses
+import shlex
 from collections.abc import Sequence
 from itertools import pairwise
 from pathlib import Path
-from typing import Annotated, TypeVar
+from typing import Annotated, TypeVar, get_args
 
 import tyro
 
 from anabranch.errors import UsageError
-from anabranch.training.config.schema import Config
+from anabranch.models.parallel.plan import Cut
+from anabranch.training.config.schema import Config, World
 from anabranch.training.config.settled import with_scale
 from anabranch.training.config.tables import PRESETS, preset, read_toml, updated, with_usual
 from anabranch.training.resume import load_run_config
 from anabranch.training.run_directory import RunDirectory
 from anabranch.utils.launch_info import own_rank
-from anabranch.utils.option_names import standardize_arguments
+from anabranch.utils.option_names import standardize_arguments, to_standard_value
 
 
 @dataclasses.dataclass(frozen=True)
 class Arguments(Config):
-    """Options of commands that train. Later sources win: defaults, --preset, --config, then the command line."""
+    """Options of the training commands. Precedence, lowest first: defaults, --preset, --config, the command line."""
 
     preset: Annotated[str | None, tyro.conf.arg(metavar="NAME")] = None
-    """Start from a recipe: degrazia (a DBN); melchior, melchior-plain, mnist-rbm (RBMs and their likelihoods)."""
+    """Start from predefined options.
+    degrazia: a DBN. melchior, melchior-plain, mnist-rbm: RBMs, evaluated by log-likelihood."""
     config: Annotated[str | None, tyro.conf.arg(metavar="FILE.toml")] = None
-    """Start from a file like a run's own config.toml."""
+    """Read options from a TOML file in the format of a run's config.toml."""
     resume: Annotated[str | None, tyro.conf.arg(metavar="DIR")] = None
-    """Resume the run in this folder from its last checkpoint.
-    Synchronous strategies end with the same bits as if they had never stopped."""
+    """Resume the run in this directory from its last checkpoint.
+    With a synchronous strategy, the result is bitwise identical to an uninterrupted run."""
     cluster: Annotated[str | None, tyro.conf.arg(metavar="NAME|FILE.toml")] = None
-    """The cluster that --split auto plans for: a file, as `anabranch calibrate` writes it, or a cluster's name as in
-    `anabranch simulate`. Unless given, those of laptop, an example, with this machine's cores."""
+    """Cluster that --model-parallel auto plans for.
+    Pass a file written by `anabranch calibrate`, or a built-in name (see `anabranch simulate --help`).
+    Default: the example cluster laptop, with this machine's number of cores."""
 
 
 @dataclasses.dataclass(frozen=True)
 class TrainArguments(Arguments):
-    """All options of `anabranch train`. Later sources win: defaults, --preset, --config, then the command line."""
+    """Options of `anabranch train`. Precedence, lowest first: defaults, --preset, --config, the command line."""
 
     max_restarts: int = 0
-    """How often a run goes on by itself, from its last checkpoint, when a process has died.
-    It needs ranks that this command starts: --world mpi or torch."""
+    """Maximum number of automatic restarts from the last checkpoint after a process fails.
+    This command must launch the ranks itself, with --backend mpi or torch."""
     auto_resume: tyro.conf.FlagCreatePairsOff[bool] = False
-    """Resume the run in --out if there is one, else begin it: for jobs that are started again with the same command.
-    Implied where torchrun or Slurm has restarted the command."""
+    """Resume the run in --out if there is one, otherwise start it.
+    Use this for jobs that are requeued with the same command.
+    It is implied when torchrun or Slurm restarts the command."""
     overwrite: tyro.conf.FlagCreatePairsOff[bool] = False
-    """Replace the run in --out. Other files in that folder are kept."""
+    """Replace the run in --out. Other files in that directory are kept."""
 
 
 @dataclasses.dataclass(frozen=True)
 class SimulateArguments(Arguments):
-    """All options of `anabranch simulate`: those of `anabranch train`, and the cluster's."""
+    """Options of `anabranch simulate`: the training options and the simulated cluster."""
 
     cluster: Annotated[str, tyro.conf.arg(metavar="NAME|FILE.toml")] = "ethernet-25g"
-    """Where it runs: laptop, ethernet-1g, ethernet-25g, infiniband-hdr, padova-2012, ccr-2014, mixed-speeds,
-    distbelief-2012, cots-2013, distant-1g, sites-1g, or a file, as `anabranch calibrate` writes it."""
+    """Cluster to simulate: a file such as `anabranch calibrate` writes, or a built-in name.
+    Generic: laptop, ethernet-1g, ethernet-25g, infiniband-hdr, mixed-speeds, distant-1g, sites-1g.
+    From papers: padova-2012, ccr-2014, distbelief-2012, cots-2013."""
     tasks_per_node: Annotated[int | None, tyro.conf.arg(metavar="INT")] = None
-    """Workers on each node; as many as it has cores unless given."""
+    """Number of workers per node. Default: one per core."""
     timing_only: bool = False
-    """Predict times without training. It gives no errors, and handles thousands of workers."""
+    """Predict times without training. This scales to thousands of workers, but measures no test error."""
     target_error: Annotated[float | None, tyro.conf.arg(metavar="FLOAT")] = None
-    """Tell the virtual time to this test error (0.05 is 5 %), which is then measured after every epoch with labels."""
+    """Report the simulated time to reach this test error (0.05 means 5%).
+    The test error is then measured after every supervised epoch."""
     trace: Annotated[int | None, tyro.conf.arg(metavar="WORKERS")] = None
-    """Draw the time line of this number of workers; the largest up to 64 unless given, 0 for none."""
+    """Draw the timeline of the run with this number of workers; 0 draws none.
+    Default: the largest run with at most 64 workers."""
 
 
 A = TypeVar("A", bound=Arguments)
 
 
 def parse(arguments: Sequence[str], command: str, description: str, kind: type[A], usual: Config | None = None) -> A:
-    """The options, as `kind` lists them; `usual` has the command's own defaults where they are not those of a run.
+    """Parse command-line `arguments` into the options dataclass `kind`.
 
-    Exits with code 2 and a message for an option that does not exist or has the wrong type (tyro does).
-
-    Raises:
-        UsageError: a preset, a file, or an option in it is wrong, or there is no run to resume.
+    `base` replaces the standard defaults. For an unknown option or a value of the wrong type, tyro prints a message and
+    exits with code 2.
     """
-    arguments = _gathered(standardize_arguments(arguments), "--ignore")
-    start = _starting_point(arguments, usual or Config())
-    default = kind(**{f.name: getattr(start, f.name) for f in dataclasses.fields(start)})
-    # Under mpirun every rank reads the same options: the first alone says what is wrong with them.
-    speaks = own_rank() == 0
+    arguments = _merge_repeated_option(standardize_arguments(arguments), "--ignore")
+    _check_common_mistakes(arguments, kind)
+    defaults = _load_defaults(arguments, usual or Config())
+    default = kind(**{f.name: getattr(defaults, f.name) for f in dataclasses.fields(defaults)})
+    # Under mpirun every rank parses the same options, so only rank 0 prints help and errors.
+    is_rank_zero = own_rank() == 0
     return tyro.cli(
-        kind, args=arguments, default=default, prog=command, description=description, console_outputs=speaks
+        kind, args=arguments, default=default, prog=command, description=description, console_outputs=is_rank_zero
     )
 
 
-def _gathered(arguments: Sequence[str], option: str) -> list[str]:
-    """With all values of an option that is repeated in a last one, which wins."""
+def check_choices(arguments: Sequence[str]) -> None:
+    """Reject an invalid `--backend` or `--parallelism` in standardized `arguments`, and list the standard choices.
+
+    tyro would list the values as they are stored, which differ from the documented ones.
+    """
+    for option, field_name, choices in (
+        ("--backend", "world", get_args(World)),
+        ("--parallelism", "cut", get_args(Cut)),
+    ):
+        for value in _find_values(arguments, option):
+            if value not in choices and not value.startswith("-"):  # tyro reports a missing value
+                names = ", ".join(to_standard_value(field_name, choice) for choice in choices)
+                hint = " NCCL is not supported: torch uses torch.distributed with Gloo." if value == "nccl" else ""
+                raise UsageError(f"Invalid value '{value}' for {option}. Choose one of: {names}.{hint}")
+
+
+def _check_common_mistakes(arguments: Sequence[str], kind: type[Arguments]) -> None:
+    """Raise an error with a specific hint for mistakes that tyro would only report as unrecognized or invalid."""
+    if {"-h", "--help"} & set(arguments):
+        return
+    check_choices(arguments)
+    if hasattr(kind, "tasks_per_node") and any(word.partition("=")[0] == "--nodes" for word in arguments):
+        raise UsageError(
+            "There is no option --nodes. The number of nodes follows from --workers and --tasks-per-node: for 8 nodes "
+            "with one worker each, use --workers 8 --tasks-per-node 1."
+        )
+    option, value = "", None  # the most recent option, and its value once it has one
+    for word in arguments:
+        if word.startswith("-"):
+            option, equals, inline_value = word.partition("=")
+            value = inline_value if equals else None
+        elif option and value is None:
+            value = word
+        elif option == "--ignore" or (option == "--strategies" and hasattr(kind, "strategies")):
+            example = shlex.quote(f"{value},{word}")
+            raise UsageError(f"Unexpected argument '{word}'. Separate the values with commas: {option} {example}.")
+        elif not option or (option != "--data" and Path(word).suffix[1:].isalpha()):  # first, or a file name
+            raise UsageError(f"Unexpected argument '{word}'. To train on a dataset, use --data {shlex.quote(word)}.")
+
+
+def _find_values(arguments: Sequence[str], option: str) -> list[str]:
+    """Return every value that `arguments` pass to `option`, as `--option value` or as `--option=value`."""
     values = [value for word, value in pairwise(arguments) if word == option]
-    values += [word.partition("=")[2] for word in arguments if word.startswith(f"{option}=")]
+    return values + [word.partition("=")[2] for word in arguments if word.startswith(f"{option}=")]
+
+
+def _merge_repeated_option(arguments: Sequence[str], option: str) -> list[str]:
+    """Append `option` with all of its values joined by commas if it is repeated, since only the last one counts."""
+    values = _find_values(arguments, option)
     return [*arguments, *([f"{option}={','.join(values)}"] if len(values) > 1 else [])]
 
 
-def _starting_point(arguments: Sequence[str], usual: Config) -> Config:
-    """What suits the model, and what --resume, --preset and --config say: the defaults of the other options."""
-    first = argparse.ArgumentParser(add_help=False, allow_abbrev=False, exit_on_error=False)
+def _load_defaults(arguments: Sequence[str], base: Config) -> Config:
+    """Return the defaults for the full parser: `base` with the model's defaults, --resume, --preset and --config."""
+    parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False, exit_on_error=False)
     for name in ("--resume", "--preset", "--config", "--model", "--target"):
-        first.add_argument(name)
+        parser.add_argument(name)
     try:
-        known, _ = first.parse_known_args(list(arguments))
+        known, _ = parser.parse_known_args(list(arguments))
     except argparse.ArgumentError:
-        return usual  # an option without its value: the full parser says so
-    usual = usual.changed(model="mlp") if known.target else usual
-    model = known.model or _said(known, usual).model.model
-    return _said(known, with_usual(usual, model, known.target))
+        return base  # An option lacks its value, which the full parser reports.
+    base = base.changed(model="mlp") if known.target else base
+    model = known.model or _apply_config_sources(known, base).model.model
+    return _apply_config_sources(known, with_usual(base, model, known.target))
 
 
-def _said(known: argparse.Namespace, config: Config) -> Config:
-    """`config`, changed by the sources that are `known`."""
+def _apply_config_sources(known: argparse.Namespace, config: Config) -> Config:
+    """Return `config` updated from the run, preset and file that --resume, --preset and --config name."""
     if known.resume is not None and (folder := RunDirectory(Path(known.resume))).config.is_file():
-        config = load_run_config(folder)  # without a run there, the command says so
+        config = load_run_config(folder)  # The command itself reports a missing run.
     if known.preset is not None:
-        preset(known.preset)  # refuses an unknown name
+        preset(known.preset)  # Rejects an unknown name.
         config = updated(config, PRESETS[known.preset], f"preset {known.preset}")
     return config if known.config is None else read_toml(Path(known.config), config, with_out=False)
 
 
 def as_config(arguments: Arguments) -> Config:
-    """The run's options alone."""
+    """Return the run's `Config` from parsed arguments, without the options that only concern the command."""
     return with_scale(Config(**{f.name: getattr(arguments, f.name) for f in dataclasses.fields(Config)}))
 
 
-def check_unread(folder: Path, made: str, *files: tuple[str, str | None, str]) -> None:
-    """Refuse a folder for results, one of which would replace a file that is read.
+def check_unread(folder: Path, marker: str, *files: tuple[str, str | None, str]) -> None:
+    """Reject an output directory in which a result would overwrite an input file.
 
     Args:
-        folder: the value of --out.
-        made: a file that lies there if the command has written there before: then all those files are its own.
-        files: an option, the file that it names, and the name of the result that may be the same.
+        folder: Value of --out.
+        marker: Name of a file that shows that the command has written to `folder` before. The check is then skipped,
+            because the files there are its own results.
+        files: Tuples of an input option, the path passed to it, and the name of the result that could overwrite it.
     """
-    for option, file, result in () if (folder / made).exists() else files:
+    for option, file, result in () if (folder / marker).exists() else files:
         path = folder / result
         if file is not None and path.exists() and path.resolve() == Path(file).resolve():
-            raise UsageError(f"{path} is read, by {option}, and would be replaced: choose another --out.")
+            raise UsageError(f"The results would overwrite {path}, which {option} reads. Choose another --out.")

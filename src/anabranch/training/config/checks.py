@@ -14,6 +14,7 @@ from anabranch.training.config.model import ModelDescription
 from anabranch.training.config.phase import Draw, PhaseOptions, usual_momentum
 from anabranch.training.config.schema import TERMS, Config, TrainingOptions
 from anabranch.training.config.tables import with_usual
+from anabranch.utils.option_names import to_standard_value
 
 Need = Literal[
     "dbn",
@@ -24,33 +25,32 @@ Need = Literal[
     "activation",
     "mlp",
     "adamw",
-    "update rule",
+    "optimizer",
     "parameter server",
     "no parts",
     "split",
-    "whole layers",
-    "in step",
+    "unsharded layers",
+    "synchronous",
 ]
-"""The values of `option(needs=...)`. `_unmet_need_message` decides whether a run meets each."""
+"""The values of `option(needs=...)`. `_unmet_need_message` decides whether a run meets each requirement."""
 
-MOST_THREADS = 1024  # with several thousand, thread creation fails and the process dies silently
+MAX_THREADS = 1024  # With several thousand threads, thread creation fails and the process dies silently.
 
 
 def check_before_launch(config: Config) -> None:
-    """Reject the errors that do not depend on the data, so that they are reported before any rank is started."""
+    """Reject invalid options that can be detected without the data, before any rank is started."""
     check_minimums(config)
     if config.data.target and config.data.labels:
-        raise UsageError(f"{flag('target')} and {flag('labels')} both name what is predicted: leave one out.")
+        raise UsageError(f"{flag('target')} and {flag('labels')} both name the column to predict. Remove one of them.")
     _check_data_servers(config)
     _check_needs(config, "parameter server")
     if config.parallel.survive and config.layout.hosting:
         raise UsageError(
-            f"{flag('survive')} is for strategies in step: with {flag('server')} ranks:1 this one outlives its "
-            f"workers, "
-            f"and with {flag('copies')} 2 any rank."
+            f"{flag('survive')} requires a synchronous strategy. An asynchronous strategy tolerates worker failures "
+            f"with {flag('server')} ranks:1, and the failure of any rank with {flag('copies')} 2."
         )
     for name in sorted(config.strategy_names):
-        if not config.is_user_strategy(name):  # which `fit` has checked
+        if not config.is_user_strategy(name):  # `fit` has already validated a user's strategy.
             make_strategy(name, DEFAULT_RULE, config.strategy_options(name))
 
 
@@ -60,25 +60,25 @@ def check_settled(config: Config, strategy: Strategy) -> None:
     PhaseOptions.of(options).check_momenta()
     if options.decay != "all" and options.optimizer != "adamw":
         raise UsageError(
-            f"{flag('decay')} {options.decay} is for adamw, but the update rule is {options.optimizer}: leave it out "
-            f"({flag('penalty')} is on weights alone in any case)."
+            f"{flag('decay')} {options.decay} requires the adamw optimizer, not {options.optimizer}. Remove "
+            f"{flag('decay')}; {flag('penalty')} never applies to biases anyway."
         )
     _check_needs(config, *get_args(Need), asynchronous=capabilities_of(strategy).asynchronous)
     _check_model_parallelism(config)
     if config.model.description.kind != "dbn":
         check_penalty(options.penalty)
         return
-    _check_drawn(config)
+    _check_draw(config)
     _check_likelihood(config)
     if config.capabilities().minimises and options.pretraining == "contrastive":
         raise UsageError(
-            f"{flag('strategy')} {name} minimises a function, and contrastive divergence is none: use "
-            f"{flag('pretraining')} denoising, {flag('model')} mlp, or another strategy (it can be the "
-            f"{flag('finetune_strategy')})."
+            f"{flag('strategy')} {name} needs a loss function to minimize, which contrastive divergence does not have. "
+            f"Use {flag('pretraining')} denoising or {flag('model')} mlp, or pretrain with another strategy and pass "
+            f"{flag('finetune_strategy')} {name}."
         )
     if options.penalty:
         raise UsageError(
-            f"{flag('penalty')} {options.penalty} is for an mlp or a module: an RBM has {flag('weight_cost')}."
+            f"{flag('penalty')} {options.penalty} does not apply to RBMs. Use {flag('weight_cost')} instead."
         )
 
 
@@ -90,71 +90,80 @@ def check_pretraining(config: Config) -> None:
 def check_minimums(config: Config) -> None:
     """Reject values below their declared minimum, and too many threads."""
     for name, option in TERMS.items():
-        value, least = config[name], option.range.least
-        if least is not None and isinstance(value, int | float) and not value >= least:  # NaN, too
-            plain = f"{flag(name)} must be {least} or more, not {value}."
-            reasoned = f"{option.reason}, not {value}: use {flag(name)} {least} or more."
-            raise UsageError(reasoned if option.reason else plain)
-    if (threads := config.parallel.threads or 1) > MOST_THREADS:
+        value, minimum = config[name], option.range.least
+        if minimum is not None and isinstance(value, int | float) and not value >= minimum:  # NaN, too
+            message = f"{flag(name)} must be {minimum} or more, not {value}."
+            reason = option.reason[:1].upper() + option.reason[1:]
+            raise UsageError(f"{reason}, not {value}. Use {flag(name)} {minimum} or more." if reason else message)
+    if (threads := config.parallel.threads or 1) > MAX_THREADS:
         raise UsageError(
-            f"{threads} threads are more than any processor runs: use {flag('threads')} {MOST_THREADS} or fewer."
+            f"Cannot start {threads} threads in one process. Use {flag('threads')} {MAX_THREADS} or fewer."
         )
 
 
 def _check_needs(config: Config, *needs: Need, asynchronous: bool = False) -> None:
-    """Reject non-default options that have one of these `needs`, if the run does not meet it."""
+    """Reject options that were changed from their default although the run lacks a requirement in `needs`."""
     finetuning = config.capabilities(config.finetuning_strategy)
-    usual = with_usual(Config(), config.model.model, config.data.target).changed(
+    defaults = with_usual(Config(), config.model.model, config.data.target).changed(
         momentum=usual_momentum(config.training.optimizer, config.capabilities()),
         finetune_momentum=usual_momentum(config.finetuning.finetune_optimizer, finetuning),
     )
     for need in needs:
-        changed = [name for name, option in TERMS.items() if need in option.needs and config[name] != usual[name]]
-        words = [flag(name) if config[name] is True else f"{flag(name)} {config[name]}" for name in changed]
-        if words and (sentence := _unmet_need_message(config, need, words, asynchronous=asynchronous)):
-            raise UsageError(sentence)
+        changed = [name for name, option in TERMS.items() if need in option.needs and config[name] != defaults[name]]
+        changed_flags = [
+            flag(name) if config[name] is True else f"{flag(name)} {to_standard_value(name, config[name])}"
+            for name in changed
+        ]
+        if changed_flags and (message := _unmet_need_message(config, need, changed_flags, asynchronous=asynchronous)):
+            raise UsageError(message)
 
 
 def _unmet_need_message(config: Config, need: Need, options: list[str], *, asynchronous: bool) -> str | None:
-    """Return the error message for the given `options`, or None if the run meets their `need`."""
-    model, layers, name = config.model.description, config.training.pretraining, config.parallel.strategy
-    dbn, under, first = model.kind == "dbn", f"{flag('strategy')} {name}", options[0]
+    """Return the error message for `options` if the run does not meet their requirement `need`, otherwise None."""
+    model, pretraining, name = config.model.description, config.training.pretraining, config.parallel.strategy
+    is_dbn, strategy_flag, first_option = model.kind == "dbn", f"{flag('strategy')} {name}", options[0]
 
-    def unused(purpose: str) -> str:
-        verb, pronoun = ("is", "it") if len(options) == 1 else ("are", "them")
-        return f"{', '.join(options)} {verb} for {purpose}: leave {pronoun} out."
+    def format_unused(purpose: str) -> str:
+        verb, pronoun = ("applies", "it") if len(options) == 1 else ("apply", "them")
+        return f"{', '.join(options)} only {verb} to {purpose}. Remove {pronoun}."
 
     match need:
-        case "dbn" if not dbn:
-            return unused(f"the layers of a dbn, of which {model} has none")
-        case "fine-tuning" if not dbn:
-            return unused(f"the fine-tuning of a dbn, which {model} is not")
-        case "network" if dbn and not config.training.likelihood_each:
-            return unused(f"an mlp or a module, which {model} is not")
-        case "denoising" | "contrastive" if layers != need:
-            return unused(f"{flag('pretraining')} {need}, and this run has {layers}")
+        case "dbn" if not is_dbn:
+            return format_unused(f"the layers of a DBN, but the model is {model}")
+        case "fine-tuning" if not is_dbn:
+            return format_unused(f"the fine-tuning of a DBN, but the model is {model}")
+        case "network" if is_dbn and not config.training.likelihood_each:
+            return format_unused(f"an MLP, a CNN or a custom module, but the model is {model}")
+        case "denoising" | "contrastive" if pretraining != need:
+            return format_unused(f"{flag('pretraining')} {need}, but this run uses {pretraining}")
         case "activation" if not model.activated:
-            return unused(f"an mlp or a cnn, which {model} is not")
+            return format_unused(f"an MLP or a CNN with a configurable activation, but the model is {model}")
         case "mlp" if model.kind != "mlp":
-            return unused(f"an mlp, which {model} is not")
+            return format_unused(f"an MLP, but the model is {model}")
         case "adamw" if config.training.optimizer != "adamw":
-            return unused("adamw")
-        case "update rule" if not config.capabilities().ruled:
-            return unused(f"an update rule, and {under} has none")
+            return format_unused(f"{flag('optimizer')} adamw")
+        case "optimizer" if not config.capabilities().ruled:
+            return format_unused(f"strategies that use an optimizer, and {strategy_flag} does not")
         case "parameter server" if config.layout.hosting is None:
-            hosted = ", ".join(name for name, entry in sorted(CATALOGUE.items()) if entry.hosted)
-            return f"{first} does not go with {under}: it goes with {hosted}."
-        case "no parts" if config.layout.parts is not None:
-            under = f"{flag('strategy')} {config.finetuning_strategy}"
-            return f"{first} does not go with {under}, which cuts the network into {flag('parts')}: leave it out."
-        case "split" if config.parallel.split == 1:
-            return f"{first} is for a network that several ranks share: add {flag('split')} 2."
-        case "whole layers" if config.layout.span > 1:
-            return unused("layers that are not shared out over several ranks")
-        case "in step" if asynchronous:
+            supported = ", ".join(name for name, entry in sorted(CATALOGUE.items()) if entry.hosted)
             return (
-                f"{first} needs workers in step, but those of {under} go at their own pace: choose another strategy, "
-                "such as averaging."
+                f"{first_option} cannot be combined with {strategy_flag}. Remove it, or use one of these strategies: "
+                f"{supported}."
+            )
+        case "no parts" if config.layout.parts is not None:
+            strategy_flag = f"{flag('strategy')} {config.finetuning_strategy}"
+            return (
+                f"{first_option} cannot be combined with {strategy_flag}, which divides the network itself "
+                f"according to {flag('parts')}. Remove {first_option}."
+            )
+        case "split" if config.parallel.split == 1:
+            return f"{first_option} requires model parallelism. Add {flag('split')} 2."
+        case "unsharded layers" if config.layout.span > 1:
+            return format_unused("layers that are not sharded across ranks")
+        case "synchronous" if asynchronous:
+            return (
+                f"{first_option} requires a synchronous strategy, but {strategy_flag} is asynchronous. "
+                "Choose another strategy, such as averaging."
             )
     return None
 
@@ -162,34 +171,44 @@ def _unmet_need_message(config: Config, need: Need, options: list[str], *, async
 def _check_likelihood(config: Config) -> None:
     """Reject options that `MaximumLikelihood` does not support, and a patience shorter than its evaluation interval."""
     units, options = config.model.units, config.training
-    other_units = units in ("potts", "learnt-gaussian")
-    if other_units and (options.pretraining != "contrastive" or config.layout.span > 1):
-        raise UsageError(f"{flag('units', units)} is for RBMs on one rank each: leave out denoising, and any split.")
-    if options.temperatures > 1 and not options.persistent:
-        raise UsageError(f"{flag('temperatures')} is for chains that go on: add {flag('persistent')}.")
-    if (other_units or options.centred or options.temperatures > 1) and options.dtype == "bf16-mixed":
+    has_special_units = units in ("potts", "learnt-gaussian")
+    if has_special_units and (options.pretraining != "contrastive" or config.layout.span > 1):
         raise UsageError(
-            f"centring, tempering and such units have no bfloat16 products: use {flag('dtype', 'float32')}."
+            f"{flag('units', units)} cannot be combined with denoising pretraining or model parallelism. Use "
+            f"{flag('pretraining')} contrastive with one rank per worker."
         )
-    if options.patience is not None and options.patience < (each := options.likelihood_each or 1):
-        raise UsageError(f"{flag('patience')} {options.patience} ends before the next likelihood: use {each} or more.")
+    if options.temperatures > 1 and not options.persistent:
+        raise UsageError(f"{flag('temperatures')} requires persistent chains. Add {flag('persistent')}.")
+    if (has_special_units or options.centred or options.temperatures > 1) and options.dtype == "bf16-mixed":
+        raise UsageError(
+            "bf16-mixed does not support centering, parallel tempering, Potts units or learned variances. "
+            f"Use {flag('dtype', 'float32')}."
+        )
+    if options.patience is not None and options.patience < (interval := options.likelihood_each or 1):
+        raise UsageError(
+            f"{flag('patience')} {options.patience} is shorter than the interval between log-likelihood estimates. "
+            f"Use {interval} or more."
+        )
 
 
-def _check_drawn(config: Config) -> None:
+def _check_draw(config: Config) -> None:
     """Reject `--draw` for states that the run does not have or samples anyway."""
     model, options = config.model, config.training
     draw = Draw.parse(options.draw)
     if draw.outputs and len(model.description.sizes) == 2:
-        raise UsageError(f"{flag('draw')} outputs is for a next layer, and {model.model} has one alone: leave it out.")
+        raise UsageError(
+            f"{flag('draw')} outputs samples the inputs of the next layer, but {model.model} has only one layer. "
+            "Remove the option."
+        )
     if draw.reconstruction and model.units != "bernoulli":
         raise UsageError(
-            f"{flag('draw')} reconstruction is for binary visible units, and {flag('units')} {model.units} have no "
-            "binary states: leave it out."
+            f"{flag('draw')} reconstruction requires binary visible units, not {flag('units')} {model.units}. Remove "
+            "one of the two options."
         )
     if draw.reconstruction and options.persistent:
         raise UsageError(
-            f"{flag('draw')} reconstruction says nothing new: {flag('persistent')} chains draw their visible units in "
-            "any case. Leave it out."
+            f"{flag('draw')} reconstruction has no effect with {flag('persistent')}, whose chains always sample their "
+            "visible units. Remove one of the two options."
         )
 
 
@@ -198,40 +217,42 @@ def _check_model_parallelism(config: Config) -> None:
     if config.layout.parts is not None:
         _check_parts(config, config.layout.parts)
     if config.parallel.split != 1:
-        _check_cut(config)
+        _check_parallelism(config)
     if config.layout.span > 1:
         _check_ranks(config, config.layout.span, "split" if config.layout.parts is None else "parts")
 
 
-def _check_cut(config: Config) -> None:
-    """Reject a `--cut` that does not suit the model or the pipeline options."""
-    p = config.parallel
-    if p.cut != "layers" and p.microbatches > 1:
+def _check_parallelism(config: Config) -> None:
+    """Reject a `--parallelism` that conflicts with the model or with the pipeline options."""
+    parallel = config.parallel
+    if parallel.cut != "layers" and parallel.microbatches > 1:
         raise UsageError(
-            f"{flag('microbatches')} {p.microbatches} keep ranks busy that have layers of their own: add {flag('cut')} "
-            "layers, or leave it out."
+            f"{flag('microbatches')} {parallel.microbatches} requires pipeline parallelism. "
+            f"Add {flag('cut', 'layers')}, or remove {flag('microbatches')}."
         )
-    check_recomputing(p.cut, p.microbatches, recompute=p.recompute)
-    if config.model.description.kind == "dbn" and p.cut != "units":
-        raise UsageError(f"the layers of a dbn are cut by units: leave {flag('cut')} {p.cut} out.")
+    check_recomputing(parallel.cut, parallel.microbatches, recompute=parallel.recompute)
+    if config.model.description.kind == "dbn" and parallel.cut != "units":
+        raise UsageError(f"A DBN supports only tensor parallelism. Remove {flag('cut', parallel.cut)}.")
 
 
 def _check_ranks(config: Config, ranks: int, option: str) -> None:
-    """Reject what a worker with several `ranks` cannot do. `option` is the one that asked for those ranks."""
+    """Reject options that conflict with workers of several `ranks`. Messages name `option`, which set that count."""
     _check_width(config.model.description, ranks, option)
-    if alone := next((name for name in config.strategy_names if config.capabilities(name).one_node), None):
+    if shared_memory_strategy := next(
+        (name for name in config.strategy_names if config.capabilities(name).one_node), None
+    ):
         raise UsageError(
-            f"the workers of {flag('strategy')} {alone} share one memory, which those of {flag(option)} {ranks} "
-            "cannot: use downpour."
+            f"{flag('strategy')} {shared_memory_strategy} needs workers in shared memory, so it cannot be combined "
+            f"with {flag(option)} {ranks}. Use downpour instead."
         )
-    if (several := config.layout.workers_per_replica) > 1:
+    if (per_replica := config.layout.workers_per_replica) > 1:
         raise UsageError(
-            f"{flag('workers_per_replica')} {several} is for workers of one process each, and {flag(option)} {ranks} "
-            "gives them more: leave one of them out."
+            f"{flag('workers_per_replica')} {per_replica} requires one process per worker, so it cannot be combined "
+            f"with {flag(option)} {ranks}. Remove one of them."
         )
     if config.parallel.server == "window":
         raise UsageError(
-            f"workers of {flag(option)} {ranks} keep in step through ranks that serve them: use {flag('server')} "
+            f"{flag(option)} {ranks} requires dedicated parameter servers instead of MPI windows. Use {flag('server')} "
             "ranks:1."
         )
 
@@ -240,49 +261,54 @@ def check_recomputing(cut: Cut, microbatches: int, *, recompute: bool) -> None:
     """Reject `--recompute` without a pipeline of microbatches, where it would save no memory."""
     if recompute and (cut != "layers" or microbatches == 1):
         raise UsageError(
-            f"{flag('recompute')} spares the memory of microbatches that wait for others: add {flag('cut')} layers "
-            f"and {flag('microbatches')} 8, or leave it out."
+            f"{flag('recompute')} only saves memory in a pipeline with several microbatches. Add "
+            f"{flag('cut', 'layers')} and {flag('microbatches')} 8, or remove {flag('recompute')}."
         )
 
 
 def _check_width(model: ModelDescription, ranks: int, option: str) -> None:
     """Reject a DBN so narrow that a rank would get no units. Hidden units are divided in groups of four."""
-    most = max(model.sizes[1:], default=0) // WORD if model.kind == "dbn" else ranks
-    if most < ranks:
-        fewer = most > 1 or option == "parts"  # which are two unless given
-        remedy = f"use {flag(option)} {max(most, 1)} or less" if fewer else f"leave {flag(option)} out"
-        raise UsageError(f"{model} is too narrow for {ranks} ranks, which have 4 units of a layer or more: {remedy}.")
+    max_ranks = max(model.sizes[1:], default=0) // WORD if model.kind == "dbn" else ranks
+    if max_ranks < ranks:
+        suggest_fewer = max_ranks > 1 or option == "parts"  # Removing --parts would not help, because its default is 2.
+        remedy = f"Use {flag(option)} {max(max_ranks, 1)} or less" if suggest_fewer else f"Remove {flag(option)}"
+        raise UsageError(
+            f"{model} is too narrow for {ranks} ranks: each rank needs at least 4 units of a hidden layer. {remedy}."
+        )
 
 
 def _check_parts(config: Config, count: int) -> None:
     """Reject options that conflict with training `count` parts of the network separately."""
-    p, t = config.parallel, config.training
+    parallel, training = config.parallel, config.training
     kind = config.model.description.kind
     if kind == "dbn" and config.capabilities().parts is not None:
         raise UsageError(
-            f"{flag('strategy')} {p.strategy} trains the parts of a network, and an RBM is one layer: use another one, "
-            f"and {flag('finetune_strategy')} {p.strategy}."
+            f"{flag('strategy')} {parallel.strategy} divides a network between its layers, so it cannot pretrain a "
+            f"single-layer RBM. Pretrain with another strategy and pass {flag('finetune_strategy')} "
+            f"{parallel.strategy}."
         )
-    name = config.finetuning_strategy if kind == "dbn" else p.strategy
-    if kind == "dbn" and count > len(layers := config.model.description.sizes):  # with that of the classes
+    name = config.finetuning_strategy if kind == "dbn" else parallel.strategy
+    # The classifier has one layer per entry of `sizes`: the hidden layers and the output layer.
+    if kind == "dbn" and count > len(layers := config.model.description.sizes):
         raise UsageError(
-            f"the classifier that {config.model.model} becomes has {len(layers)} layers for {flag('parts')} {count}: "
-            f"use {flag('parts')} {len(layers)} or less."
+            f"{flag('parts')} {count} exceeds the {len(layers)} layers of the classifier built from "
+            f"{config.model.model}. Use {flag('parts')} {len(layers)} or less."
         )
-    plain = TrainingOptions()
-    for option, why in (
-        ("penalty", "is of the weights of a whole network"),
-        ("clip_norm", "wants the norm of a whole gradient"),
-        ("accumulate", "is for updates of a whole network"),
+    defaults = TrainingOptions()
+    for option, reason in (
+        ("penalty", "applies to the weights of the full network"),
+        ("clip_norm", "needs the norm of the full gradient"),
+        ("accumulate", "applies to updates of the full network"),
     ):
-        if (value := getattr(t, option)) != getattr(plain, option):
+        if (value := getattr(training, option)) != getattr(defaults, option):
             raise UsageError(
-                f"{flag(option)} {value} {why}, and {flag('strategy')} {name} trains its parts: leave it out."
+                f"{flag(option)} {value} {reason}, but {flag('strategy')} {name} trains parts of the network "
+                f"separately. Remove {flag(option)}."
             )
     if config.data.augment is not None:
         raise UsageError(
-            f"{flag('strategy')} {name} keeps copies of what each example excites, and {flag('augment')} "
-            f"{config.data.augment} makes another example of it in each epoch: leave one of them out."
+            f"{flag('strategy')} {name} stores the activations of each example, but {flag('augment')} "
+            f"{config.data.augment} changes the examples in every epoch. Remove one of the two options."
         )
 
 
@@ -291,20 +317,20 @@ def _check_data_servers(config: Config) -> None:
     count, strategy = config.parallel.data_servers, config.parallel.strategy
     if not count:
         return
-    asked, remedy = f"{flag('data_servers')} {count}", f"leave {flag('data_servers')} out"
+    option, remedy = f"{flag('data_servers')} {count}", f"Remove {flag('data_servers')}"
     if config.model.description.kind == "dbn":
         raise UsageError(
-            f"{asked} makes pictures ahead, but the upper layers of a dbn learn from what the workers compute: "
-            f"{remedy}, or use {flag('model')} mlp."
+            f"{option} cannot prepare batches for a DBN, whose upper layers train on activations that the workers "
+            f"compute. {remedy}, or use {flag('model')} mlp."
         )
     if config.layout.span > 1:
-        raise UsageError(f"{asked} feeds workers of one rank, and here each has {config.layout.span}: {remedy}.")
+        raise UsageError(f"{option} requires one rank per worker, but each worker has {config.layout.span}. {remedy}.")
     if not config.capabilities().foreseen:
         raise UsageError(
-            f"{asked} makes the minibatches of an epoch ahead, and {flag('strategy')} {strategy} has none: {remedy}."
+            f"{option} prepares minibatches in advance, which {flag('strategy')} {strategy} does not allow. {remedy}."
         )
     if config.parallel.of_strategy().get("balance"):
         raise UsageError(
-            f"{asked} makes minibatches ahead, and with {flag('balance')} each step says who gets which examples: "
-            "leave one of them out."
+            f"{option} prepares minibatches in advance, but {flag('balance')} reassigns the examples at every step. "
+            "Remove one of the two options."
         )

@@ -1,37 +1,40 @@
-"""Steps that suit what is trained, where nobody names a learning rate: its rate, momentum, minibatch and clipping.
+"""Heuristics for the default learning rate, momentum, batch size and gradient clipping.
 
-They are chosen together, by what is known before a run begins. `benchmarks/README.md` has what they reach.
+They apply when the user sets no learning rate. The values are chosen together, from facts that are known before the run
+starts. `benchmarks/README.md` reports the errors that they reach.
 
-- A gradient of back-propagation longer than 1 is scaled down to that. One of a few examples, of inputs with outliers or
-  through several layers would else now and then be a leap that leaves all units of a layer dead. Those of
-  filters on full minibatches are longer without being leaps: they may have a length of 5.
-- Workers that step alone have a minibatch as large as an epoch of their own wants, but at least 5 examples: with fewer
-  each step is mostly noise. Where all make one step together, they share out the minibatch of one process.
-- Where updates gain a momentum when workers meet, a worker's own is the less for it, for the two multiply.
-- Where updates come late, by about one for each other worker, rate times workers is bounded: lateness acts like a
-  momentum (Mitliagkas et al. 2016, "Asynchrony begets momentum").
-- Workers meet at least once an epoch, where a paper's hundreds of steps would be more than there are (`diloco`); and
-  more often the more they are, where each one's spring is the weaker for it (`easgd`, `easgd-sync`).
-- Line searches make few steps. So those of `sampled-averaging` go along conjugate directions, and its workers draw no
-  more together than four would: more of the same examples cost time and tell nothing new. Who names the directions or
-  the draws keeps the paper's minibatch. The warm start of `sandblaster` has some hundred steps, with a little momentum.
-- Thousands of inputs that are all above 0 push every unit the same way, at the usual rate below 0 for good. So the rate
-  falls with the squared length of their mean, if that is above 400 (28 x 28 digits have about 40).
-- adam, adamw and adagrad scale the step of each parameter by themselves, and have lower rates. So do signs.
-- Gaussian units learn at a rate that falls with their inputs' variance, persistent chains at half the rate, without
-  momentum: they must keep up with the weights (Tieleman 2008).
-- Learned variances make the loss much steeper where they shrink, and explode with a momentum of 0.9. They get 0.5. A
-  higher momentum, given or from the strategy, lowers the rate in proportion. Their gradients are clipped, because a
+- Backpropagated gradients are clipped to norm 1. Otherwise a small batch, an outlier or a deep network occasionally
+  causes a step that kills all units of a layer. Convolutional networks with full-size batches have larger gradients
+  without that risk, and are clipped to norm 5.
+- Workers that take local steps get a batch size that fits their own shard, but at least 5, because smaller batches are
+  mostly noise. Workers that take every step together divide the batch of a single process between them.
+- If the strategy applies an outer momentum, the local momentum is reduced, because their effects multiply.
+- In asynchronous training, staleness is about one update per other worker and acts like momentum (Mitliagkas et al.
+  2016, "Asynchrony begets momentum"). The product of the learning rate and the number of workers is therefore bounded.
+- Workers synchronize at least once per epoch, even if a paper's interval of hundreds of steps is longer (`diloco`).
+  Elastic workers synchronize more often as their number grows, because each one's pull gets weaker (`easgd`,
+  `easgd-sync`).
+- Line searches take few steps, so `sampled-averaging` uses conjugate directions. Together its workers sample no more
+  data than four workers would, since repeated examples cost time and add no information. A user who sets the directions
+  or the draws keeps the paper's batch size. The warm start of `sandblaster` gets 320 steps and a low momentum.
+- Thousands of positive inputs push every unit in the same direction, and at the standard learning rate the units die.
+  The rate is therefore divided by the squared norm of the mean input once that exceeds 400 (28 x 28 digits have about
+  40).
+- Adam, AdamW, Adagrad and sign-based strategies normalize the step of each parameter, and get lower learning rates.
+- The learning rate of Gaussian units falls with the variance of their inputs. Persistent chains get half the rate and
+  no momentum, because the chains must keep up with the weights (Tieleman 2008).
+- Learned variances make the loss much steeper as they shrink, and diverge with a momentum of 0.9, so they get 0.5. A
+  higher momentum, from the user or the strategy, lowers the rate in proportion. Their gradients are clipped, because a
   single outlier in a column of small variance would multiply that variance by many orders of magnitude.
-- Sigmoid units pass on at most a quarter of a gradient, so an MLP or CNN of them gets four times the rate; with SGD a
-  CNN gets the MLP's rate instead of half of it. Fine-tuning a DBN with an adaptive optimizer also gets four times the
-  rate.
-- Adam's steps do not grow with the gradient, so in these networks and in a user's small module they are up to eight
-  times longer when an epoch has few of them. A large module may be pretrained, and long steps would ruin it.
-- A DBN that learns in few steps begins with larger weights (0.1, as Hinton & Salakhutdinov 2006; 0.3 with persistent
-  chains, and where a strategy has no learning rate) and is fine-tuned at a lower rate: else its layers hardly pass
-  anything on, and noise drowns that. Dozens of late or elastic workers move it little: they begin at 0.3, too, and
-  fine-tune at the usual rate.
+- Sigmoid units pass on at most a quarter of a gradient, so a sigmoid MLP or CNN gets four times the rate. With SGD, a
+  sigmoid CNN gets the MLP's rate instead of half of it. Fine-tuning a DBN with an adaptive optimizer also gets four
+  times the rate.
+- Adam's steps do not grow with the gradient. For sigmoid networks and small custom modules, its rate is therefore up to
+  eight times higher when an epoch has few steps. A large module may be pretrained, and large steps would ruin it.
+- A DBN that trains for few steps starts with larger weights and is fine-tuned at a lower rate. Otherwise its layers
+  pass on so little signal that noise drowns it. The standard deviation is 0.1, as in Hinton & Salakhutdinov 2006, or
+  0.3 with persistent chains or a strategy without a learning rate. Dozens of asynchronous or elastic workers move the
+  weights little, so they also start at 0.3, and fine-tune at the standard rate.
 """
 
 from collections.abc import Collection
@@ -43,47 +46,48 @@ from anabranch.strategies.declaration import SIGNED_RULE, Capabilities
 from anabranch.utils.formatting import counted
 from anabranch.utils.notices import notice
 
-LEAST_BATCH = 20  # over all workers: with smaller ones the usual rates leave many units dead or saturated
-LEAST_STEPS = 8  # an epoch, however few the examples are
-TRIAL = 100  # examples: with fewer somebody tries the program, and no network
-SMALL_MODULE = 100_000  # parameters
-FEW_STEPS = 5000  # of one process, in a layer of a DBN
-EAGER_STD, CAUTIOUS_RATE = 0.1, 0.2  # of such a DBN: of its first weights, and of its fine-tuning
-BOLD_STD = 0.3  # of one with persistent chains, which mix the better for it, or whose strategy has no learning rate
+MIN_BATCH = 20  # Summed over workers. With smaller batches, the default rates leave many units dead or saturated.
+MIN_EPOCH_STEPS = 8  # Applies however small the dataset is.
+TRIAL = 100  # Smaller datasets are treated as smoke tests and get no warnings about training quality.
+SMALL_MODULE = 100_000  # A custom module with fewer parameters is assumed not to be pretrained.
+FEW_STEPS = 5000  # A DBN with fewer single-process steps per layer counts as a short run.
+EAGER_STD, CAUTIOUS_RATE = 0.1, 0.2  # Initial weight scale and fine-tuning learning rate of a short DBN run.
+BOLD_STD = 0.3  # For short runs with persistent chains, which then mix better, or without a learning rate.
 
 USUAL_BATCH = 100  # Hinton's guide, section 6
-USUAL_STEPS = 64  # an epoch of few examples, where the batch size is ours to choose
-LEAST_ALONE = 5  # examples of a worker's own step
+USUAL_STEPS = 64  # Steps per epoch that the default batch size aims for on small datasets.
+MIN_LOCAL_BATCH = 5  # For a worker that takes local steps.
 _MOMENTUM = 0.9  # Hinton's guide, section 9
-_VARIANCE_MOMENTUM = 0.5  # of an RBM that learns its variances
-_CLIPPED, _CLIPPED_FILTERS = 1.0, 5.0
-_CLIPPED_VARIANCE = 100.0  # at the usual rate of 0.01, a step changes a log-variance by at most 1
-_RATES: dict[RuleName, float] = {"adam": 0.001, "adamw": 0.001, "adagrad": 0.02}  # where sgd has 0.1 or so
-_SIGMOID_FACTOR = 4  # on the learning rate: the slope of a sigmoid is at most 1/4
-_LATE, _PUNCTUAL = 10, 3.0  # workers for whose late updates the usual rate suits; most times that, for fewer
-_SERVED = 4  # workers of an RBM around a server, for which the usual rate suits
-_OFFSET = 400.0  # squared length of the inputs' mean for which the usual rate suits
-_SPRINGS = 80  # workers times the steps between two meetings: at most
-_SAMPLE, _SAMPLERS = 0.9, 4  # of the data, in a minibatch of line searches; most workers that draw as much
-_WARM_STEPS, _WARM_MOMENTUM = 320, 0.5  # of a warm start, whose gradients are not clipped
+_VARIANCE_MOMENTUM = 0.5  # For an RBM that learns its variances.
+_CLIP_NORM, _CNN_CLIP_NORM = 1.0, 5.0
+_VARIANCE_CLIP_NORM = 100.0  # At the default rate of 0.01, a step changes a log-variance by at most 1.
+_RATES: dict[RuleName, float] = {"adam": 0.001, "adamw": 0.001, "adagrad": 0.02}  # SGD uses about 0.1.
+_SIGMOID_FACTOR = 4  # Multiplies the learning rate, because the slope of a sigmoid is at most 1/4.
+_ASYNC_WORKERS = 10  # Number of asynchronous workers that the base learning rate suits.
+_MAX_ASYNC_FACTOR = 3.0  # With fewer asynchronous workers, the rate is raised by at most this factor.
+_RBM_SERVER_WORKERS = 4  # Number of RBM workers that the base rate suits with a dedicated parameter server.
+_OFFSET = 400.0  # Largest squared norm of the mean input that the base rate suits.
+_MAX_ELASTIC_STEPS = 80  # Upper bound on the number of workers times the synchronization interval.
+_SAMPLE, _SAMPLERS = 0.9, 4  # Line searches: each of up to 4 workers samples this fraction of the data per batch.
+_WARM_STEPS, _WARM_MOMENTUM = 320, 0.5  # For a warm start, whose gradients are not clipped.
 
-WORTHWHILE = LEAST_ALONE * USUAL_STEPS
-"""Examples of a worker: with fewer its minibatch can shrink no further, and its epochs have fewer steps."""
+MIN_WORKER_EXAMPLES = MIN_LOCAL_BATCH * USUAL_STEPS
+"""Number of examples per worker below which the batch size cannot shrink further, so that epochs have fewer steps."""
 
 
 @dataclass(frozen=True)
 class StepRules:
-    """What a phase trains, as far as it tells which steps suit: a network, by back-propagation.
+    """Heuristics that choose default hyperparameters for a network trained by backpropagation.
 
     Attributes:
-        entry: of its strategy.
-        workers: that share the examples.
-        examples: of all.
-        offset: squared length of their mean.
-        convolutional: whether the network is.
-        sigmoid: whether it is an MLP or a CNN with sigmoid units.
-        pretrained: whether it is a DBN that is being fine-tuned. Its units are sigmoid too.
-        small_module: whether it is a user's module with fewer than `SMALL_MODULE` parameters.
+        entry: Capabilities of the strategy.
+        workers: Number of workers.
+        examples: Number of training examples over all workers.
+        offset: Squared norm of the mean training example.
+        convolutional: Whether the network is convolutional.
+        sigmoid: Whether the network is an MLP or a CNN with sigmoid units.
+        pretrained: Whether the network is a DBN that is being fine-tuned. Its units are sigmoid too.
+        small_module: Whether the network is a custom module with fewer than `SMALL_MODULE` parameters.
     """
 
     entry: Capabilities
@@ -97,43 +101,47 @@ class StepRules:
 
     @property
     def sluggish(self) -> bool:
-        """Whether so many workers have low rates, or weak springs, that an epoch moves the weights little."""
-        return self.workers > 2 * _LATE and self.entry.steps in ("late", "on springs")
+        """Whether there are enough asynchronous or elastic workers that an epoch moves the weights only a little."""
+        return self.workers > 2 * _ASYNC_WORKERS and self.entry.steps in ("late", "on springs")
 
-    def rate(self, rule: RuleName, usual: float, momentum: float) -> float:
-        """The learning rate at the start, where the `usual` one is for sgd, whose `momentum` may be a high one."""
-        high = rule == "sgd" and _MOMENTUM < momentum < 1  # what is out of range is refused by name, as what it is
-        rate = usual * (1 - momentum) / (1 - _MOMENTUM) if high else min(usual, _RATES.get(rule, usual))
+    def rate(self, rule: RuleName, base_rate: float, momentum: float) -> float:
+        """Return the initial learning rate for the optimizer `rule`, starting from `base_rate`, the default for SGD."""
+        high_momentum = rule == "sgd" and _MOMENTUM < momentum < 1  # An out-of-range momentum gets its own error later.
+        rate = (
+            base_rate * (1 - momentum) / (1 - _MOMENTUM)
+            if high_momentum
+            else min(base_rate, _RATES.get(rule, base_rate))
+        )
         rate *= self._sigmoid_factor(rule) * self._adam_factor(rule)
         if self.entry.signed:
             rate = min(rate, SIGNED_RULE.learning_rate * self._short_epoch_factor())
         if self.entry.steps == "late":
-            rate *= min(_PUNCTUAL, _LATE / self.workers)
+            rate *= min(_MAX_ASYNC_FACTOR, _ASYNC_WORKERS / self.workers)
         if rule == "sgd" and self.offset > _OFFSET:
             rate *= _OFFSET / self.offset
         return float(f"{rate:.3g}")
 
     def _sigmoid_factor(self, rule: RuleName) -> float:
-        """Return how many times the learning rate is raised for sigmoid units."""
+        """Return the factor by which the learning rate is raised for sigmoid units."""
         if not self.entry.ruled or not (self.sigmoid or self.pretrained):
             return 1
         if rule != "sgd":
             return _SIGMOID_FACTOR
-        if self.pretrained:  # the usual SGD rate of fine-tuning is already one for sigmoid units
+        if self.pretrained:  # The default SGD rate for fine-tuning already assumes sigmoid units.
             return 1
         return _SIGMOID_FACTOR * (2 if self.convolutional else 1)
 
     def _adam_factor(self, rule: RuleName) -> float:
-        """Return how many times Adam's learning rate is raised for short epochs."""
+        """Return the factor by which Adam's learning rate is raised for short epochs."""
         applies = self.entry.ruled and (self.sigmoid or self.pretrained or self.small_module)
         return self._short_epoch_factor() if applies and rule in ("adam", "adamw") else 1
 
     def _short_epoch_factor(self) -> float:
-        """Return how many times longer a fixed-length step must be to make up for an epoch with few steps."""
-        return max(1, USUAL_STEPS / max(LEAST_STEPS, self.examples / self.workers / self.batch()))
+        """Return the factor by which fixed-length steps must grow to make up for an epoch with few steps."""
+        return max(1, USUAL_STEPS / max(MIN_EPOCH_STEPS, self.examples / self.workers / self.batch()))
 
     def momentum(self, rule: RuleName) -> float:
-        """Of sgd."""
+        """Return the default momentum for the optimizer `rule`, which is 0 for all but SGD."""
         if rule == "sgd" and self.entry.minimises:
             return _WARM_MOMENTUM
         if rule != "sgd" or self.entry.signed or self.entry.steps in ("late", "otherwise"):
@@ -141,56 +149,62 @@ class StepRules:
         return round(max(0.0, 1 - (1 - _MOMENTUM) * self._outer_gain()), 3)
 
     def _outer_gain(self) -> float:
-        """Return how many times the strategy's own momentum multiplies an update."""
+        """Return the factor by which the strategy's outer momentum amplifies an update."""
         return (self.entry.gain or self.workers) if self.entry.steps == "in rounds" else 1
 
     def clipping(self, batch: int) -> float | None:
-        """The greatest norm of the gradient of so many examples."""
+        """Return the gradient clipping norm for the batch size `batch`, or None for no clipping."""
         if not self.entry.ruled or self.entry.signed or self.entry.steps == "otherwise":
             return None
         steady = self.convolutional and batch >= USUAL_BATCH and self.entry.steps in ("together", "alone")
-        return _CLIPPED_FILTERS if steady else _CLIPPED
+        return _CNN_CLIP_NORM if steady else _CLIP_NORM
 
     def batch(self) -> int:
-        """Examples of a minibatch, on each worker."""
+        """Return the default batch size per worker."""
         if self.entry.steps in ("together", "otherwise"):
-            # A batch of which all compute portions is not shared out.
+            # Strategies that minimize a function split each batch themselves, so it is not divided here.
             return fitting_batch(self.examples, 1 if self.entry.minimises else self.workers)
-        return _batch(self.examples // self.workers, LEAST_BATCH if self.workers == 1 else LEAST_ALONE)
+        return _batch_for_shard(self.examples // self.workers, MIN_BATCH if self.workers == 1 else MIN_LOCAL_BATCH)
 
     def options(self, epochs: int, given: Collection[str]) -> dict[str, float | str]:
-        """Those of the strategy that are not `given`, and whose defaults do not suit; by their flags."""
-        found: dict[str, float | str] = {}
-        if every := self._every():
-            found["every"] = every
-        if self.entry.minimises and (warm := min(epochs // 4, round(_WARM_STEPS * self.batch() / self.examples))) > 1:
-            found["warm_start"] = float(warm)
+        """Return better values, by option name, for strategy options that the user did not set (not in `given`)."""
+        chosen: dict[str, float | str] = {}
+        if every := self._sync_interval():
+            chosen["every"] = every
+        if (
+            self.entry.minimises
+            and (warm_epochs := min(epochs // 4, round(_WARM_STEPS * self.batch() / self.examples))) > 1
+        ):
+            chosen["warm_start"] = float(warm_epochs)
         if self.entry.steps == "otherwise" and "directions" in self.entry.takes and "directions" not in given:
-            found["directions"] = "conjugate-gradient"
+            chosen["directions"] = "conjugate-gradient"
             sample = max(_SAMPLE * _SAMPLERS / self.workers, USUAL_BATCH / self.examples)
             if sample < _SAMPLE and "draws" not in given:
-                found["sample"] = float(f"{sample:.2g}")
-        return {name: value for name, value in found.items() if name not in given}
+                chosen["sample"] = float(f"{sample:.2g}")
+        return {name: value for name, value in chosen.items() if name not in given}
 
-    def _every(self) -> int | None:
-        """Steps between two meetings, where the strategy's own default would be too many; None where it will do."""
-        usual = self.entry.defaults.get("every")
-        if not isinstance(usual, int):
+    def _sync_interval(self) -> int | None:
+        """Return a shorter synchronization interval in steps if the strategy's default is too long, otherwise None."""
+        default = self.entry.defaults.get("every")
+        if not isinstance(default, int):
             return None
-        epoch = -(-self.examples // self.workers // self.batch())
-        most = {"in rounds": epoch, "on springs": _SPRINGS // self.workers}.get(self.entry.steps, usual)
-        return max(1, most) if most < usual else None
+        epoch_steps = -(-self.examples // self.workers // self.batch())
+        limit = {"in rounds": epoch_steps, "on springs": _MAX_ELASTIC_STEPS // self.workers}.get(
+            self.entry.steps, default
+        )
+        return max(1, limit) if limit < default else None
 
 
 @dataclass(frozen=True)
 class RBMStepRules(StepRules):
-    """Restricted Boltzmann machines by contrastive divergence, or the autoencoders that take their place.
+    """Heuristics that choose default hyperparameters for pretraining a DBN layer: an RBM or a denoising autoencoder.
 
     Attributes:
-        persistent: whether their chains are.
-        variance: of the inputs of Gaussian units; None: the units are binary.
-        served: whether ranks serve the parameters. Updates are up to four times as late there as in windows.
-        learns_variance: whether the Gaussian units learn their variance.
+        persistent: Whether the Gibbs chains are persistent.
+        variance: Variance of the inputs of Gaussian units. None for binary units.
+        served: Whether dedicated server ranks hold the parameters. Staleness is then up to four times as high as with
+            MPI windows.
+        learns_variance: Whether the Gaussian units learn their variance.
     """
 
     persistent: bool = False
@@ -198,13 +212,13 @@ class RBMStepRules(StepRules):
     served: bool = False
     learns_variance: bool = False
 
-    def rate(self, rule: RuleName, usual: float, momentum: float) -> float:
-        """As of a network; but few workers have the usual one, for there is nothing to clip."""
-        rate = min(usual, super().rate(rule, usual, momentum))
+    def rate(self, rule: RuleName, base_rate: float, momentum: float) -> float:
+        """Return the initial learning rate of a DBN layer, at most `base_rate` because gradients are not clipped."""
+        rate = min(base_rate, super().rate(rule, base_rate, momentum))
         if not self.entry.ruled:
             return rate
         if self.served and self.entry.steps == "late":
-            rate *= min(1, _SERVED / min(self.workers, _LATE))
+            rate *= min(1, _RBM_SERVER_WORKERS / min(self.workers, _ASYNC_WORKERS))
         if self.variance is not None:
             rate = min(rate, rate / 10 / max(self.variance, 1e-9))
         if self.learns_variance and rule == "sgd" and 0 <= momentum < 1:
@@ -212,44 +226,51 @@ class RBMStepRules(StepRules):
         return float(f"{rate / (2 if self.persistent else 1):.3g}")
 
     def momentum(self, rule: RuleName) -> float:
-        """Return the momentum of a network, but none with persistent chains and less with learned variances."""
+        """Return the default momentum of a DBN layer: 0 with persistent chains, at most 0.5 with learned variances."""
         if self.persistent:
             return 0.0
         return min(super().momentum(rule), _VARIANCE_MOMENTUM if self.learns_variance else 1.0)
 
     def clipping(self, batch: int) -> float | None:
-        """Return the largest gradient norm. Only learned variances need one."""
-        return _CLIPPED_VARIANCE if self.learns_variance and super().clipping(batch) else None
+        """Return the gradient clipping norm of a DBN layer, or None unless the layer learns its variances."""
+        return _VARIANCE_CLIP_NORM if self.learns_variance and super().clipping(batch) else None
 
     def batch(self) -> int:
-        """As of a network; persistent chains are as many, and need company."""
-        company = _batch(self.examples // self.workers, LEAST_BATCH) if self.persistent else 0
-        return max(super().batch(), company)
+        """Return the default batch size per worker, raised for persistent chains so that there are enough chains."""
+        min_chains = _batch_for_shard(self.examples // self.workers, MIN_BATCH) if self.persistent else 0
+        return max(super().batch(), min_chains)
 
 
 def fitting_batch(examples: int, workers: int, behavior: Behavior = CURRENT) -> int:
-    """Examples of a minibatch on each worker, where all share out one.
+    """Return the default per-worker batch size for `workers` that take every step together.
 
-    It is 100; of few examples, over all workers, a 64th, but at least 20, or an eighth of fewer than 160. Without
-    `behavior.minimum_batch` it is a 64th of however few.
+    The batch size is 100. For small datasets, the global batch is 1/64 of the examples but at least 20, or 1/8 of the
+    examples if there are fewer than 160. Without `behavior.minimum_batch`, it is 1/64 however small the dataset is.
     """
-    return _batch(examples // workers, LEAST_BATCH // workers if behavior.minimum_batch else 0)
+    return _batch_for_shard(examples // workers, MIN_BATCH // workers if behavior.minimum_batch else 0)
 
 
-def _batch(share: int, least: int) -> int:
-    """Of a worker with a `share` of the examples: `least`, unless its epochs would have too few steps."""
-    return max(min(USUAL_BATCH, max(share // USUAL_STEPS, min(least, share // LEAST_STEPS))), min(2, share), 1)
+def _batch_for_shard(shard_size: int, minimum: int) -> int:
+    """Return the batch size for a shard of `shard_size` examples: `minimum` or more, if that leaves enough steps."""
+    return max(
+        min(USUAL_BATCH, max(shard_size // USUAL_STEPS, min(minimum, shard_size // MIN_EPOCH_STEPS))),
+        min(2, shard_size),
+        1,
+    )
 
 
 def tell_idle(examples: int, workers: int, entry: Capabilities) -> None:
-    """A notice if fewer of the `workers` that share the `examples` would learn as much."""
+    """Warn if fewer workers would train equally well, because the dataset is small or updates overwrite each other."""
     if examples < TRIAL:
         return
-    paying = max(1, examples // WORTHWHILE)
+    useful_workers = max(1, examples // MIN_WORKER_EXAMPLES)
     if workers > 1 and entry.overwrites:
-        notice(f"under {entry.name} workers overwrite what others learn, so that 1 would do as well: use fetch-add.")
-    elif workers > paying:
         notice(
-            f"{workers} workers have {counted(examples // workers, 'example')} each: {paying} would do as well, and "
-            "sooner."
+            f"With {entry.name}, workers overwrite each other's updates, so 1 worker would train equally well. "
+            "Use fetch-add instead."
+        )
+    elif workers > useful_workers:
+        notice(
+            f"Each of the {workers} workers has only {counted(examples // workers, 'example')}. "
+            f"{counted(useful_workers, 'worker')} would train equally well in less time."
         )

@@ -1,30 +1,31 @@
-"""What `--model` describes: its text, understood once."""
+"""Parsing of the `--model` option."""
 
+import difflib
 from dataclasses import dataclass, field, replace
 
-from anabranch.errors import UsageError, flag, unknown_name
+from anabranch.errors import UsageError, flag
 from anabranch.models.convolutional import Convolutional
 from anabranch.models.convolutional.catalogue import ARCHITECTURES
 from anabranch.utils.imports import is_path
 
 PROGRAM = "python:"
-"""Before the name of what a Python program gave as an object."""
+"""Prefix of an option value that stands for an object passed from Python, as in `python:MyModule`."""
 
 LAYERED = ("dbn", "mlp")
-_MOST_UNITS = 999_999_999
+_MAX_UNITS = 999_999_999
 
 
 @dataclass(frozen=True)
 class ModelDescription:
-    """A model as options name it.
+    """The parsed value of the `--model` option.
 
     Attributes:
-        kind: dbn, mlp, a convolutional network; function: of the user's own, which returns a module; object: a module
-            that a program gave.
-        sizes: of the layers of a dbn or an mlp, the input first; empty where they shall fit the data.
-        network: of a convolutional one its pictures and layers, if they are known; where its kind has layers of its
-            own, the outputs alone.
-        name: of a function its Python path, module:function; of an object its class.
+        kind: "dbn", "mlp", the name of a convolutional architecture, "function" for a user's function that returns a
+            module, or "object" for a module passed from Python.
+        sizes: Layer sizes of a DBN or an MLP, input first. Empty if they are to be inferred from the data.
+        name: Import path (module:function) of a function, or class name of an object.
+        network: Input shape and layers of a convolutional network, as far as they are known. For an architecture with
+            fixed layers, only the output layer is listed.
     """
 
     kind: str
@@ -34,42 +35,42 @@ class ModelDescription:
 
     @classmethod
     def parse(cls, text: str) -> "ModelDescription":
-        """From dbn, mlp:784-500-10, cnn:28x28-conv32@5-max2-10, lenet5, module:function, or python:Class."""
+        """Parse a value such as dbn, mlp:784-500-10, cnn:28x28-conv32@5-max2-10, module:function or python:Class."""
         kind, _, rest = text.partition(":")
         if kind in LAYERED:
-            return cls(kind, _sizes(text, rest) if rest else ())
+            return cls(kind, _parse_sizes(text, rest) if rest else ())
         if kind in ARCHITECTURES:
-            return cls(kind, network=_network(text, rest))
+            return cls(kind, network=_parse_network(text, rest))
         if text.startswith(PROGRAM):
             return cls("object", name=rest)
         if kind == "rbm":
-            raise UsageError(f"an RBM is a dbn of one layer: use {flag('model')} dbn:{rest or '784-500'}.")
+            raise UsageError(f"To train an RBM, use a DBN with one layer: {flag('model')} dbn:{rest or '784-500'}.")
         if not is_path(text):
-            raise unknown_name("model", kind, [*LAYERED, *ARCHITECTURES])
+            raise UsageError(_unknown_model_message(kind))
         return cls("function", name=text)
 
     @property
     def layered(self) -> bool:
-        """Whether it is one of ours, made from what it says of its layers."""
+        """Whether the model is a built-in architecture rather than a user's module."""
         return self.kind in (*LAYERED, *ARCHITECTURES)
 
     @property
     def of_pictures(self) -> bool:
-        """Whether it is a convolutional network."""
+        """Whether the model is a built-in convolutional network."""
         return self.kind in ARCHITECTURES
 
     @property
     def activated(self) -> bool:
-        """Whether `--activation` names its units."""
+        """Whether `--activation` sets the model's activation function."""
         return self.kind == "mlp" or (self.of_pictures and isinstance(ARCHITECTURES[self.kind].layers, str))
 
     @property
     def outputs(self) -> int | None:
-        """Of a classifier whose layers are named."""
+        """The number of output units of an MLP or a CNN, or None if the description does not specify it."""
         return self.sizes[-1] if self.kind == "mlp" and self.sizes else self.network.outputs
 
     def means(self, other: "ModelDescription") -> bool:
-        """Whether this may be said of `other`, in which nothing is open, and leaves open what it does not say."""
+        """Return whether this description matches the complete description `other`, ignoring unspecified sizes."""
         shape, layers = self.network.shape or other.network.shape, self.network.layers or other.network.layers
         return replace(self, sizes=self.sizes or other.sizes, network=Convolutional(shape, layers)) == other
 
@@ -80,18 +81,34 @@ class ModelDescription:
         return self.name or ":".join([self.kind, *([layers] if layers else [])])
 
 
-def _network(model: str, text: str) -> Convolutional:
+def _unknown_model_message(name: str) -> str:
+    """Return the error message for a `--model` value that is neither built in nor of the form module:function."""
+    built_in = [*LAYERED, *ARCHITECTURES]
+    # A high cutoff catches typos but not other architectures: resnet18 is not a misspelling of lenet5.
+    close_matches = difflib.get_close_matches(name.lower(), built_in, n=1, cutoff=0.65)
+    hint = f" Did you mean '{close_matches[0]}'?" if close_matches and not name.endswith(".py") else ""
+    module = name.removesuffix(".py") if name.endswith(".py") and name[:-3].isidentifier() else "mynet"
+    return (
+        f"Unknown model '{name}'.{hint} The built-in models are {', '.join(built_in)}. For any other model, pass "
+        f"module:function, where the function returns a torch.nn.Module: {flag('model')} {module}:build calls build() "
+        f"in {module}.py."
+    )
+
+
+def _parse_network(model: str, text: str) -> Convolutional:
     try:
         return Convolutional.parse(text)
     except UsageError as error:
-        raise UsageError(f"{flag('model')} {model}: {error}.") from error
+        raise UsageError(f"Invalid {flag('model')} {model}: {str(error).rstrip('.')}.") from error
 
 
-def _sizes(model: str, text: str) -> tuple[int, ...]:
+def _parse_sizes(model: str, text: str) -> tuple[int, ...]:
     parts = text.split("-")
     if not all(part.isascii() and part.isdigit() and part.strip("0") for part in parts) or len(parts) < 2:
         example = "mlp:784-500-10" if model.startswith("mlp") else "dbn:784-500-500-2000"
-        raise UsageError(f"'{model}' is no list of layer sizes: write two or more, each of 1 or more, as in {example}.")
-    if max(map(len, parts)) > len(str(_MOST_UNITS)):
-        raise UsageError(f"'{model}' has a layer of more than {_MOST_UNITS:,} units: no machine has room for it.")
+        raise UsageError(f"Invalid layer sizes in '{model}'. Write two or more positive integers, as in {example}.")
+    if max(map(len, parts)) > len(str(_MAX_UNITS)):
+        raise UsageError(
+            f"'{model}' has a layer with more than {_MAX_UNITS:,} units, too many for memory. Use smaller layers."
+        )
     return tuple(int(part) for part in parts)

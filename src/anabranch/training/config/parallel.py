@@ -1,4 +1,4 @@
-"""How to spread the work: the options of every run, and those that the strategies of the catalogue declare."""
+"""Options for distributed training, including those that the built-in strategies declare, and the rank layout."""
 
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, fields, make_dataclass
@@ -31,75 +31,78 @@ CutArgument = Annotated[
 ]
 
 _METAVARS: dict[Any, str] = {int | None: "INT", float | None: "FLOAT", str | None: "STR"}
-_OWN_STRATEGY = "module:Class: a strategy of your own (docs/extending.md)."
+_CUSTOM_STRATEGY_HELP = "module:Class: your own strategy (see docs/extending.md)."
 
 
 def strategy_fields() -> list[tuple[str, Any, Any]]:
-    """Name, type and default of every option that strategies declare; those that share a flag have it in common.
+    """Return the name, type and default of a dataclass field for every option that a built-in strategy declares.
 
-    What is left open is None, or False of a switch: then the strategy's own default holds.
+    Strategies that declare the same flag share one field. It defaults to None, or False for a switch, which means that
+    each strategy uses its own default.
     """
-    declared: dict[str, dict[str, tuple[Option, Any]]] = {}  # by flag and strategy; with its type
+    declared: dict[str, dict[str, tuple[Option, Any]]] = {}  # flag -> strategy -> (declaration, type)
     for name, entry in CATALOGUE.items():
         if entry.kind is not None:
             types = get_type_hints(entry.kind)
-            for one in options_of(entry.kind):
-                if one.flag is not None:
-                    declared.setdefault(one.flag, {})[name] = one, types[one.name]
-    return [_field(flag, those) for flag, those in declared.items()]
+            for declaration in options_of(entry.kind):
+                if declaration.flag is not None:
+                    declared.setdefault(declaration.flag, {})[name] = declaration, types[declaration.name]
+    return [_make_field(flag, declarations) for flag, declarations in declared.items()]
 
 
-def _field(flag: str, declared: Mapping[str, tuple[Option, Any]]) -> tuple[str, Any, Any]:
-    options = {name: one for name, (one, _) in declared.items()}
-    said, types = flag_help(options), list(dict.fromkeys(kind for _, kind in declared.values()))
-    if types == [bool] and not any(one.default for one in options.values()):
-        return flag, Annotated[bool, tyro.conf.arg(help=said)], field(default=False)
+def _make_field(flag: str, declared: Mapping[str, tuple[Option, Any]]) -> tuple[str, Any, Any]:
+    options = {name: declaration for name, (declaration, _) in declared.items()}
+    help_text, types = flag_help(options), list(dict.fromkeys(kind for _, kind in declared.values()))
+    if types == [bool] and not any(declaration.default for declaration in options.values()):
+        return flag, Annotated[bool, tyro.conf.arg(help=help_text)], field(default=False)
     kind = reduce(or_, types) | None
-    metavar = next((one.metavar for one in options.values() if one.metavar), _METAVARS.get(kind))
+    metavar = next(
+        (declaration.metavar for declaration in options.values() if declaration.metavar), _METAVARS.get(kind)
+    )
     if flag in STANDARD_VALUES:
         metavar = f"{{{','.join(to_standard_value(flag, value) for value in get_args(types[0]))}}}"
     if flag in STANDARD_NAMES:
-        said += f" Alias: --{flag.replace('_', '-')}."
-    argument = tyro.conf.arg(name=to_standard_name(flag), help=said, metavar=metavar)
+        help_text += f" Alias: --{flag.replace('_', '-')}."
+    argument = tyro.conf.arg(name=to_standard_name(flag), help=help_text, metavar=metavar)
     return flag, Annotated[kind, argument], field(default=None)
 
 
 def flag_help(options: Mapping[str, Option]) -> str:
-    """What `--help` says of one flag, whose declarations are given by the names of their strategies.
+    """Return the `--help` text of one flag from its declarations, which `options` maps by strategy name.
 
-    Strategies that mean the same by it share a line: "bmuf, diloco: momentum; 0 for bmuf, 0.9 for diloco unless given."
+    Strategies with the same description share a line: "bmuf, diloco: momentum. Default: 0 for bmuf, 0.9 for diloco."
     """
     lines = []
-    for meaning in dict.fromkeys(one.help for one in options.values()):
-        those = {name: one for name, one in options.items() if one.help == meaning}
-        usual: dict[str, list[str]] = {}
-        for name, one in those.items():
-            usual.setdefault(one.usual, []).append(name)
-        defaults = ", ".join(f"{text} for {' and '.join(names)}" for text, names in usual.items())
-        default = next(iter(usual)) if len(usual) == 1 else defaults
-        is_switch = all(one.default is False for one in those.values())
-        lines.append(f"{', '.join(those)}: {meaning}{'' if is_switch else f'; {default} unless given'}.")
+    for description in dict.fromkeys(declaration.help for declaration in options.values()):
+        group = {name: declaration for name, declaration in options.items() if declaration.help == description}
+        names_by_default: dict[str, list[str]] = {}
+        for name, declaration in group.items():
+            names_by_default.setdefault(declaration.usual, []).append(name)
+        defaults = ", ".join(f"{text} for {' and '.join(names)}" for text, names in names_by_default.items())
+        default = next(iter(names_by_default)) if len(names_by_default) == 1 else defaults
+        is_switch = all(declaration.default is False for declaration in group.values())
+        lines.append(f"{', '.join(group)}: {description}{'' if is_switch else f'. Default: {default}'}.")
     return "\n".join(lines)
 
 
-def _strategies() -> str:
+def _strategy_help() -> str:
     lines = []
     for name, entry in CATALOGUE.items():
         aliases = [alias for alias, target in STRATEGY_ALIASES.items() if target == name]
         lines.append(f"{', '.join([name, *aliases])}: {entry.summary}.")
-    return "\n".join([*lines, _OWN_STRATEGY])
+    return "\n".join(["Distributed training algorithm.", *lines, _CUSTOM_STRATEGY_HELP])
 
 
 def plain_strategies() -> str:
-    """Those under which momentum is 0 unless given, as a sentence names them."""
+    """Return the strategies whose default momentum is 0, as text in the form "a, b and c"."""
     *names, last = [name for name, entry in CATALOGUE.items() if entry.plain and entry.ruled]
     return f"{', '.join(names)} and {last}"
 
 
 @dataclass(frozen=True)
 class _Workers:
-    strategy: Annotated[str, tyro.conf.arg(help=_strategies())] = "averaging"
-    every: int | None = None  # its place in `config.toml`; strategies declare the rest of it
+    strategy: Annotated[str, tyro.conf.arg(help=_strategy_help())] = "averaging"
+    every: int | None = None  # Only fixes the position in `config.toml`. The strategies declare the option.
     workers: Annotated[int, tyro.conf.arg(help="Number of workers.")] = option(
         1, least=1, reason="training needs at least one worker"
     )
@@ -107,42 +110,43 @@ class _Workers:
         str,
         tyro.conf.arg(
             help="Where asynchronous strategies keep the parameters.\n"
-            "window: in MPI windows of the workers, on one node.\n"
-            "ranks:S: on S ranks more, which serve them; a worker may die.\n"
-            "auto: window, where a trial shows that it works; else ranks:1."
+            "window: in the workers' MPI windows, on one node.\n"
+            "ranks:S: on S additional server ranks, which tolerates worker failures.\n"
+            "auto: window if a quick test shows that it works, otherwise ranks:1."
         ),
     ] = option("auto", needs=["parameter server"])
     shards: Annotated[
         Placing,
         tyro.conf.arg(
-            help="How to shard parameters. contiguous: one shard an owner. hashed: shards of 1 MB, dealt out by their "
-            "hashes, as in Project Adam."
+            help="How to shard the parameters of asynchronous strategies.\n"
+            "contiguous: one shard per owning rank.\n"
+            "hashed: shards of 1 MB, assigned by hash, as in Project Adam."
         ),
     ] = option("contiguous", needs=["parameter server"])
     reassign: Annotated[
         bool,
-        tyro.conf.arg(help="Let the others take over the examples of a worker that died; with server ranks."),
+        tyro.conf.arg(help="Reassign a failed worker's examples to the surviving workers. Requires server ranks."),
     ] = option(False, needs=["parameter server"])
     data_servers: Annotated[
         int,
         tyro.conf.arg(
             metavar="N",
-            help="N ranks more, which read and augment pictures for the workers, and send them ahead.\n"
-            "They pay with --world mpi or torch. Workers get the same pictures as without.",
+            help="Number of additional ranks that load and augment images ahead of the workers.\n"
+            "They only speed up --backend mpi or torch, and do not change the images that the workers get.",
         ),
     ] = option(0, least=0, timing=True)
     copies: Annotated[
         int,
         tyro.conf.arg(
-            help="Copies of every shard, each on another server rank. With 2 or more any rank may die.\n"
-            "Project Adam has 3."
+            help="Replication factor: number of server ranks that hold each parameter shard.\n"
+            "With 2 or more, the run tolerates the failure of any rank. Project Adam uses 3."
         ),
     ] = option(1, needs=["parameter server"])
     dirichlet_prior: Annotated[
         Literal["frequencies", "uniform"] | None,
         tyro.conf.arg(
             metavar="{frequencies,uniform}",
-            help="Mean of the class shares under --deal dirichlet. Default: the class frequencies.",
+            help="Mean of the class proportions for --partition dirichlet. Default: the class frequencies.",
         ),
     ] = None
 
@@ -150,7 +154,7 @@ class _Workers:
 if TYPE_CHECKING:
 
     class StrategyOptions:
-        """What strategies declare, which no type checker can know."""
+        """Static stand-in for the dataclass of strategy options, whose fields are generated at import time."""
 
 else:
     StrategyOptions = make_dataclass("StrategyOptions", strategy_fields(), frozen=True)
@@ -159,67 +163,76 @@ else:
 @dataclass(frozen=True)
 class _Processes:
     world: Annotated[World, tyro.conf.arg(name="backend")] = option("auto", resumable=True)
-    """single: one process. simulated: all workers in this process, in virtual time. mpi: real processes.
-    torch: real processes without MPI, by torch.distributed (Gloo, on CPUs).
-    auto: mpi under mpirun or srun, torch under torchrun, else single for one worker, else simulated. Alias: --world."""
+    """How the workers run and communicate.
+    single: one worker in one process.
+    simulated: all workers in this process, in simulated time.
+    mpi: separate processes that use MPI.
+    torch (or gloo): separate processes that use torch.distributed (Gloo, on CPUs).
+    auto: mpi under mpirun or srun, torch under torchrun, otherwise single for one worker and simulated for more.
+    Alias: --world."""
     processes: Annotated[int | None, tyro.conf.arg(metavar="INT")] = option(None, least=1, resumable=True)
-    """Processes that carry the workers, with one thread each unless --threads says more. Their number changes no result
-    of a strategy in step, and may differ on --resume. By default one a worker, or those that a launcher has started."""
+    """Number of processes that the workers are multiplexed on, each with one thread unless --threads is set.
+    It does not affect the result of a synchronous strategy, and may change on --resume.
+    Default: one per worker, or the number that the launcher started."""
     survive: bool = option(False, resumable=True)
-    """When a process dies or freezes, the others take over its workers from the last checkpoint. Needs Open MPI 5."""
+    """If a process fails or hangs, let the surviving processes take over its workers from the last checkpoint.
+    Requires Open MPI 5."""
     threads: Annotated[int | None, tyro.conf.arg(metavar="INT")] = option(
         None, least=1, reason="a process needs at least one thread", local=True
     )
-    """Threads of each process; the machine's cores shared out unless given."""
+    """Number of threads per process. Default: the machine's cores divided among the processes."""
     split: Annotated[int | Literal["auto"], tyro.conf.arg(name="model_parallel", metavar="RANKS|auto")] = option(
         1, needs=["no parts"], least=1, timing=True
     )
-    """Ranks of each worker, which share out its network: for one that is too large, or too slow, for one process.
-    auto: the cheapest way for --workers processes with --batch-size examples each, by a cluster's prices.
-    It decides --workers, --cut and --microbatches; the examples of an update stay as many. Alias: --split."""
+    """Number of ranks that each worker's model is sharded across, if it is too large or slow for one process.
+    auto: find the fastest plan on --cluster for --workers processes with --batch-size examples each.
+    This sets --workers, --parallelism and --microbatches, and keeps the global batch size. Alias: --split."""
     cut: CutArgument = option("units", needs=["no parts", "split"], timing=True)
-    """How --split cuts the network. units: within every layer; convolutional and local layers by image area.
-    layers: the lower ones and the upper ones, a pipeline for --microbatches.
-    examples: convolutional layers by examples, fully connected ones by units (Krizhevsky 2014).
+    """How --model-parallel shards the model.
+    tensor: within every layer; convolutional and locally connected layers by image region.
+    pipeline: into stages of consecutive layers (see --microbatches).
+    hybrid: convolutional layers by examples, fully connected layers by units (Krizhevsky 2014).
     Alias: --cut, with the values units, layers and examples."""
     microbatches: int = option(1, needs=["no parts", "split"], least=1, timing=True)
-    """Number of pieces in which a minibatch passes through a pipeline of layers."""
+    """Number of microbatches per minibatch, for --parallelism pipeline."""
     recompute: bool = option(False, needs=["no parts", "split"], timing=True)
-    """Spare memory with --microbatches: compute layers again on the way back, and do not keep what they found."""
+    """Recompute activations in the backward pass instead of storing them, to save memory with --microbatches."""
 
     @property
     def span(self) -> int:
-        """Ranks of each worker, once `split` is decided."""
+        """The number of ranks per worker. `split` must already be resolved from "auto"."""
         if self.split == "auto":
             raise UsageError(
-                f"{flag('split')} auto is decided by the commands train and simulate alone: give a number of ranks."
+                f"{flag('split')} auto is only supported by `anabranch train` and `anabranch simulate`. Pass a number "
+                "of ranks."
             )
         return self.split
 
 
 @dataclass(frozen=True)
-class ParallelOptions(_Processes, StrategyOptions, _Workers):  # the last one's fields come first
-    """How to spread the work."""
+class ParallelOptions(_Processes, StrategyOptions, _Workers):  # The fields of the last base class come first.
+    """Distributed training: strategy, workers and backend."""
 
     def of_strategy(self) -> dict[str, Any]:
-        """What is said to the strategy, by the names of the flags, without what is left open."""
-        declared = fields(StrategyOptions)  # type: ignore[arg-type] # a dataclass, once it is made
+        """Return the strategy options that have been set, by option name."""
+        declared = fields(StrategyOptions)  # type: ignore[arg-type] # It is a dataclass at run time.
         return {f.name: value for f in declared if (value := getattr(self, f.name)) != f.default}
 
 
 @dataclass(frozen=True)
 class RankLayout:
-    """A run's ranks, in their order: parameter servers, workers, data servers.
+    """The number and roles of a run's ranks, which are ordered as parameter servers, workers, data servers.
 
     Attributes:
-        workers: how many learn.
-        hosting: where the parameters are; None where every worker has its own.
-        data_servers: ranks that make minibatches.
-        span: ranks of each worker, and of each server.
-        parts: of a network, each of which a strategy trains by itself; None without such a strategy.
-        workers_per_replica: the most that train one copy of the parameters, in memory that they share.
-        needs_server: whether windows do not do: somebody must coordinate, decompress, multiply or wait.
-        carriers: the processes that were asked for, if any were.
+        workers: Number of workers.
+        hosting: Placement of the shared parameters. None if every worker has its own copy.
+        data_servers: Number of ranks that prepare minibatches.
+        span: Number of ranks per worker and per parameter server (the model-parallel size).
+        parts: Number of network parts, for a strategy that trains them separately. Otherwise None.
+        workers_per_replica: Maximum number of workers that train one copy of the parameters in shared memory.
+        needs_server: Whether MPI windows are not enough, because a server must coordinate the workers, decode their
+            updates or wait for a quorum.
+        carriers: Requested number of processes to multiplex the ranks on, or None for one process per rank.
     """
 
     workers: int
@@ -233,61 +246,68 @@ class RankLayout:
 
     @classmethod
     def of(cls, options: ParallelOptions, entries: Collection[Capabilities]) -> "RankLayout":
-        """Return the layout of a run whose strategies have these capabilities."""
-        said, copies = options.of_strategy(), options.copies
-        parts = next((said.get("parts", entry.parts) for entry in entries if entry.parts is not None), None)
+        """Return the layout of a run with these `options`, whose strategies have the capabilities `entries`."""
+        strategy_options, copies = options.of_strategy(), options.copies
+        parts = next((strategy_options.get("parts", entry.parts) for entry in entries if entry.parts is not None), None)
         span = parts or options.span
-        usual = max(entry.defaults.get("workers_per_replica", 1) for entry in entries)
-        sharing = said.get("workers_per_replica", usual)
-        encoded = said.get("compress", NONE) != NONE or said.get("push", GRADIENTS) != GRADIENTS
-        served = any(entry.served for entry in entries) or encoded or max(sharing, copies, span) > 1 or "quorum" in said
-        served = served or 1 < (options.processes or 1) < options.workers
+        default_per_replica = max(entry.defaults.get("workers_per_replica", 1) for entry in entries)
+        per_replica = strategy_options.get("workers_per_replica", default_per_replica)
+        encoded = strategy_options.get("compress", NONE) != NONE or strategy_options.get("push", GRADIENTS) != GRADIENTS
+        needs_server = (
+            any(entry.served for entry in entries)
+            or encoded
+            or max(per_replica, copies, span) > 1
+            or "quorum" in strategy_options
+        )
+        needs_server = needs_server or 1 < (options.processes or 1) < options.workers
         hosting = None
         if any(entry.hosted for entry in entries):
             if copies > 1 and span > 1:
                 raise UsageError(
-                    f"{flag('copies')} {copies} is for servers of one rank each, and here they have {span}: leave "
-                    f"out {flag('copies')}, or what shares out the network."
+                    f"{flag('copies')} {copies} requires one rank per parameter server, but model parallelism gives "
+                    f"each server {span}. Remove {flag('copies')}, or disable model parallelism."
                 )
-            chosen = f"ranks:{max(copies, 1)}" if served else "window"
+            chosen = f"ranks:{max(copies, 1)}" if needs_server else "window"
             server = chosen if options.server == "auto" else options.server
             hosting = Hosting.parse(server, options.shards, reassign=options.reassign, copies=copies)
-        return cls(options.workers, hosting, options.data_servers, span, parts, sharing, served, options.processes)
+        return cls(
+            options.workers, hosting, options.data_servers, span, parts, per_replica, needs_server, options.processes
+        )
 
     @property
     def servers(self) -> int:
-        """How many serve parameters."""
+        """The number of dedicated parameter servers."""
         return self.hosting.servers if self.hosting else 0
 
     @property
     def ranks(self) -> int:
-        """All."""
+        """The total number of ranks: workers, parameter servers and data servers."""
         return (self.servers + self.workers) * self.span + self.data_servers
 
     @property
     def processes(self) -> int:
-        """Of a world of processes."""
+        """The number of processes that the MPI or torch backend runs."""
         return self.carriers or self.ranks
 
     def workers_among(self, started: int) -> int:
-        """How many workers so many ranks make, which a launcher has `started`."""
-        idle = self.servers * self.span + self.data_servers
-        if (started - idle) % self.span:
+        """Return the number of workers when a launcher has started `started` ranks, or raise if that cannot fit."""
+        server_ranks = self.servers * self.span + self.data_servers
+        if (started - server_ranks) % self.span:
             raise UsageError(
-                f"{flag('split')} {self.span} has {self.span} ranks in each worker, but {started} ranks were started: "
-                f"start {-(-started // self.span) * self.span}."
+                f"{flag('split')} {self.span} needs {self.span} ranks per worker, but {started} ranks were started. "
+                f"Start {-(-started // self.span) * self.span} ranks."
             )
         if self.workers != 1 and self.ranks != started:
-            more = f" and {flag('server')} ranks:{self.servers}" if self.servers else ""
-            more += f" and {flag('data_servers')} {self.data_servers}" if self.data_servers else ""
-            more += f", {flag('split')} {self.span}" if self.span > 1 else ""
+            other_options = f" and {flag('server')} ranks:{self.servers}" if self.servers else ""
+            other_options += f" and {flag('data_servers')} {self.data_servers}" if self.data_servers else ""
+            other_options += f" and {flag('split')} {self.span}" if self.span > 1 else ""
             raise UsageError(
-                f"{flag('workers')} {self.workers}{more}, but {started} ranks were started: leave {flag('workers')} "
-                f"out, or start {self.ranks}."
+                f"{started} ranks were started, but a run with {flag('workers')} {self.workers}{other_options} needs "
+                f"{self.ranks}. Remove {flag('workers')}, or start {self.ranks} ranks."
             )
-        if started <= idle:
+        if started <= server_ranks:
             raise UsageError(
-                f"{started} ranks were started, of which {idle} would serve and none work: start {idle + self.span} or "
-                "more."
+                f"{started} ranks were started, but the servers need {server_ranks}, which leaves none for workers. "
+                f"Start {server_ranks + self.span} or more."
             )
-        return (started - idle) // self.span
+        return (started - server_ranks) // self.span

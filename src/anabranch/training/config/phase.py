@@ -1,6 +1,7 @@
-"""What training and fine-tuning say alike: one class of options, in [finetuning] and on the command line with a prefix.
+"""The options that training and fine-tuning have in common.
 
-A phase is a part of a run that has minibatches, an update rule and an end of its own.
+A phase is a stage of a run with its own batch size, optimizer and stopping criterion. The options of the fine-tuning
+phase have the prefix `finetune_`.
 """
 
 from dataclasses import dataclass, fields, replace
@@ -27,7 +28,7 @@ N = TypeVar("N", int, float)
 
 @dataclass(frozen=True)
 class PhaseOptions:
-    """The options of a phase, by their names in [training]; fine-tuning has no early momentum."""
+    """The options of one training phase, without the `finetune_` prefix. Fine-tuning has no early momentum."""
 
     epochs: int
     batch_size: int | None
@@ -49,51 +50,55 @@ class PhaseOptions:
 
     @classmethod
     def of(cls, table: TrainingOptions | FineTuningOptions) -> "PhaseOptions":
-        """What `table` says."""
-        return cls(**{name: getattr(table, told) for name, told in _names(table).items()})
+        """Extract the phase options from the training or fine-tuning options `table`."""
+        return cls(**{name: getattr(table, table_name) for name, table_name in _table_field_names(table).items()})
 
     def within(self, table: Table) -> Table:
-        """`table` with these values."""
-        changes: dict[str, Any] = {told: getattr(self, name) for name, told in _names(table).items()}
+        """Return a copy of the training or fine-tuning options `table` with this phase's values."""
+        changes: dict[str, Any] = {
+            table_name: getattr(self, name) for name, table_name in _table_field_names(table).items()
+        }
         return replace(table, **changes)
 
-    def suited(self, trained: StepRules) -> "PhaseOptions":
-        """With what was left open as it suits what is `trained`."""
-        momentum = trained.momentum(self.optimizer) if self.momentum is None else self.momentum
-        batch = trained.batch() if self.batch_size is None else self.batch_size
-        named = not isinstance(self.learning_rate, Usual)
+    def suited(self, heuristics: StepRules) -> "PhaseOptions":
+        """Return a copy whose unset hyperparameters are chosen by the heuristics."""
+        momentum = heuristics.momentum(self.optimizer) if self.momentum is None else self.momentum
+        batch = heuristics.batch() if self.batch_size is None else self.batch_size
+        is_rate_set = not isinstance(self.learning_rate, Usual)
         return replace(
             self,
-            learning_rate=self.learning_rate if named else trained.rate(self.optimizer, self.learning_rate, momentum),
+            learning_rate=self.learning_rate
+            if is_rate_set
+            else heuristics.rate(self.optimizer, self.learning_rate, momentum),
             momentum=momentum,
-            early_momentum=_early(self.early_momentum, momentum),
+            early_momentum=_resolve_early_momentum(self.early_momentum, momentum),
             batch_size=batch,
-            clip_norm=trained.clipping(batch) if self.clip_norm is None else self.clip_norm,
+            clip_norm=heuristics.clipping(batch) if self.clip_norm is None else self.clip_norm,
         )
 
     def settled(
         self, strategy: Capabilities, workers: int, examples: int, behavior: Behavior = CURRENT
     ) -> "PhaseOptions":
-        """With the momenta and the batch size that were left open, for `workers` that share so many examples.
+        """Return a copy whose unset momentum and batch size have the fixed defaults of `--defaults plain`.
 
-        The early momentum is at most the later one, so that `--momentum 0` is plain descent from the first epoch on.
+        The early momentum is at most the later one, so that `--momentum 0` disables momentum from the first epoch.
         """
-        usual = usual_momentum(self.optimizer, strategy)
-        momentum = usual if self.momentum is None else self.momentum
-        early = _early(self.early_momentum, momentum)
-        sharing = 1 if strategy.minimises else workers  # a batch of which all compute portions is not shared out
-        batch = fitting_batch(examples, sharing, behavior) if self.batch_size is None else self.batch_size
+        default_momentum = usual_momentum(self.optimizer, strategy)
+        momentum = default_momentum if self.momentum is None else self.momentum
+        early = _resolve_early_momentum(self.early_momentum, momentum)
+        batch_divisor = 1 if strategy.minimises else workers  # Such strategies split each batch themselves.
+        batch = fitting_batch(examples, batch_divisor, behavior) if self.batch_size is None else self.batch_size
         return replace(self, momentum=momentum, early_momentum=early, batch_size=batch)
 
     @property
     def batch(self) -> int:
-        """Examples of a minibatch on each worker, once that is settled."""
-        return _known(self.batch_size)
+        """The batch size per worker, which must already be resolved."""
+        return _require_resolved(self.batch_size)
 
     @property
     def rule(self) -> Rule:
-        """The update rule, once the momenta are settled."""
-        momentum, early = _known(self.momentum), _known(self.early_momentum)
+        """The optimizer settings. The momentum must already be resolved."""
+        momentum, early = _require_resolved(self.momentum), _require_resolved(self.early_momentum)
         return Rule(
             self.optimizer,
             self.learning_rate,
@@ -110,54 +115,58 @@ class PhaseOptions:
 
     @property
     def stopping(self) -> Stopping:
-        """When the phase ends; of a DBN's training each layer's part."""
+        """The stopping criterion of the phase. In DBN pretraining it applies to each layer."""
         if self.stop == "convergence" and (self.patience is not None or self.keep == "best"):
             raise UsageError(
-                f"{flag('stop')} convergence watches the error of training, but {flag('patience')} and {flag('keep')} "
-                "best the loss on a validation part: choose one."
+                f"{flag('stop')} convergence monitors the training error, so it cannot be combined with "
+                f"{flag('patience')} or {flag('keep')} best, which monitor the validation loss. Choose one."
             )
         if self.patience is not None:
             return Patience(self.patience, self.epochs)
         return Convergence(self.tolerance, self.epochs) if self.stop == "convergence" else FixedEpochs(self.epochs)
 
     def check_momenta(self) -> None:
-        """Refuse a momentum that the update rule does not have."""
-        asked = self.momentum or self.early_momentum
-        if asked and self.optimizer != "sgd":
+        """Reject a momentum for any optimizer other than SGD."""
+        momentum = self.momentum or self.early_momentum
+        if momentum and self.optimizer != "sgd":
             raise UsageError(
-                f"momentum {asked} is for sgd, but the update rule is {self.optimizer}: leave momentum out."
+                f"Momentum {momentum} requires the sgd optimizer, not {self.optimizer}. Remove the momentum option."
             )
 
 
-def _early(asked: float | None, momentum: float) -> float:
-    return min(_EARLY_MOMENTUM, momentum) if asked is None else asked
+def _resolve_early_momentum(early_momentum: float | None, momentum: float) -> float:
+    return min(_EARLY_MOMENTUM, momentum) if early_momentum is None else early_momentum
 
 
-def _known(value: N | None) -> N:
+def _require_resolved(value: N | None) -> N:
     if value is None:
-        raise ValueError("an option is still open: decide it first (anabranch.training.config.settled).")
+        raise ValueError("A phase option is still None. Fill in the defaults with anabranch.training.config first.")
     return value
 
 
-def _names(table: TrainingOptions | FineTuningOptions) -> dict[str, str]:
-    """What `table` calls the options of a phase that it has."""
+def _table_field_names(table: TrainingOptions | FineTuningOptions) -> dict[str, str]:
+    """Map each field of `PhaseOptions` that `table` has to its name in `table`."""
     prefix = "finetune_" if isinstance(table, FineTuningOptions) else ""
-    own = {field.name for field in fields(table)}
-    return {field.name: told for field in fields(PhaseOptions) if (told := f"{prefix}{field.name}") in own}
+    table_fields = {field.name for field in fields(table)}
+    return {
+        field.name: table_name
+        for field in fields(PhaseOptions)
+        if (table_name := f"{prefix}{field.name}") in table_fields
+    }
 
 
 def usual_momentum(rule: RuleName, strategy: Capabilities) -> float:
-    """Return the default momentum: that of sgd, but 0 for a strategy whose paper uses none."""
+    """Return the fixed default momentum: 0.9 for SGD, or 0 for other optimizers or if the strategy's paper has none."""
     return _MOMENTUM if rule == "sgd" and not strategy.plain else 0.0
 
 
 @dataclass(frozen=True)
 class Draw:
-    """Binary states in place of probabilities.
+    """The parsed `--draw` option: which RBM units use sampled binary states instead of probabilities.
 
     Attributes:
-        reconstruction: of the visible units in the negative phase.
-        outputs: of the hidden units that the next layer learns from.
+        reconstruction: Whether to sample the visible units in the negative phase.
+        outputs: Whether to sample the hidden units that the next layer trains on.
     """
 
     reconstruction: bool = False
@@ -165,10 +174,10 @@ class Draw:
 
     @classmethod
     def parse(cls, text: str | None) -> "Draw":
-        """What the option says: names with commas between; None and an empty text: nothing."""
+        """Parse comma-separated field names. None or an empty string selects no field."""
         known = [field.name for field in fields(cls)]
         names = [name.strip() for name in text.split(",")] if text else []
         for name in names:
             if name not in known:
-                raise unknown_name(f"part of {flag('draw')}", name, known)
+                raise unknown_name(f"{flag('draw')} value", name, known)
         return cls(**dict.fromkeys(names, True))

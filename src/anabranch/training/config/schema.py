@@ -1,4 +1,4 @@
-"""What a run is: every option with its default, as data. The same fields make the command line and `config.toml`."""
+"""The dataclasses that declare every option of a run. Their fields define the command line and `config.toml`."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field, fields, replace
@@ -37,278 +37,313 @@ BiasStart = Literal["zero", "data"]
 LayerObjective = Literal["contrastive", "denoising"]
 
 USUAL_VALIDATION = 0.1
-MOMENTUM = f"""\
-Momentum of sgd. By default --steps chooses it: 0.9 for one process.
-With --steps plain it is 0 under {plain_strategies()}, as in their papers.
---momentum 0 is plain descent, from the first epoch on."""
+_MOMENTUM_HELP = f"""\
+Momentum of SGD. 0 disables momentum in all epochs, including the early ones.
+Default: chosen by --defaults, 0.9 for one process.
+With --defaults plain it is 0 for {plain_strategies()}, as in their papers."""
 
 
 @dataclass(frozen=True)
 class DataOptions:
-    """What to learn from."""
+    """Dataset and preprocessing."""
 
     data: str = option("digits", local=True)
-    """digits, mnist, coursera-digits, or a path: a table (.csv, …), arrays (.npz, .mat, …), or a folder of images.
-    docs/data.md lists all."""
+    """Dataset to train on: digits, mnist, coursera-digits, or a path.
+    A path can be a table (.csv, …), an array file (.npz, .mat, …) or a directory of images.
+    See docs/data.md for all formats."""
     labels: Annotated[str | None, tyro.conf.arg(metavar="COLUMN")] = None
-    """Where the labels are, unless the file's own names tell: a column's name, first, last, or an array's name."""
+    """Column or array that holds the labels: a name, first or last. Default: detected from the names in the file."""
     target: Annotated[str | None, tyro.conf.arg(metavar="COLUMN")] = None
-    """The column to predict: classes, or numbers. As --labels with --problem auto.
-    The default model is then an mlp, with --scale standard and --schedule cosine."""
+    """Column to predict, for classification or regression.
+    It acts like --labels with --problem auto.
+    The default model is then mlp, with --scale standard and --schedule cosine."""
     problem: Annotated[Problem | None, tyro.conf.arg(metavar="{auto,classification,regression}")] = None
-    """By default labels with decimals are a regression. auto: so are more than 20 different whole numbers."""
+    """Type of problem. By default, labels with decimals mean regression.
+    With auto, more than 20 distinct integer labels also mean regression."""
     ignore: Annotated[str | None, tyro.conf.arg(metavar="COLUMNS")] = None
-    """Columns of a table that are not learnt from, with commas between."""
+    """Comma-separated table columns to exclude from the features."""
     class_weight: Annotated[str | None, tyro.conf.arg(metavar="WEIGHTS")] = None
-    """How much each class counts in the loss. balanced: all alike, however rare. Or by their names: yes=5,no=1."""
+    """Weight of each class in the loss.
+    Pass balanced (all classes count equally, however rare), or weights by class name, as in yes=5,no=1."""
     sample_weight: Annotated[str | None, tyro.conf.arg(metavar="COLUMN")] = None
-    """The column that says how much each row counts in the loss."""
+    """Column that holds the weight of each row in the loss."""
     subsample: Annotated[float | None, tyro.conf.arg(metavar="FRACTION")] = None
-    """Train on such a part of the examples, for a first try.
-    In `train`, --sample is the same unless the strategy has it."""
+    """Train on this fraction of the examples, for a quick trial.
+    In `anabranch train`, --sample is an alias unless the strategy has its own --sample option."""
     deal: Annotated[str, tyro.conf.arg(name="partition", metavar="HOW")] = "shuffled"
-    """How workers get their examples: shuffled, or by class as in federated learning.
-    sorted, sorted:K: K runs of the sorted examples each. dirichlet:ALPHA: random shares; the smaller, the more
-    uneven. Alias: --deal."""
+    """How to partition the training set among the workers.
+    shuffled: at random (IID).
+    sorted, sorted:K: sort by class and give each worker K contiguous blocks, as in federated learning.
+    dirichlet:ALPHA: draw random class proportions for each worker; a smaller ALPHA makes them more uneven.
+    Alias: --deal."""
     header: Annotated[Header | None, tyro.conf.arg(metavar="{yes,no}")] = None
-    """Whether a text table has a row of column names. By default this is detected."""
+    """Whether a text table starts with a row of column names. Default: detected."""
     test_fraction: float = 0.2
-    """Part held out for testing, where the data have no test part of their own."""
+    """Fraction of the examples to hold out as the test set, if the dataset does not have one."""
     validation_fraction: float = 0.0
-    """Part of the training examples held out to choose options by: errors are measured on it, not on the test part.
-    With --patience or --keep best it only chooses the epoch, and defaults to 0.1."""
+    """Fraction of the training set to hold out for validation.
+    Errors are then reported on the validation set instead of the test set.
+    With --patience or --keep best, the validation set only selects the epoch, and the default is 0.1."""
     scale: Scale = "auto"
-    """auto: to [0, 1], unless all values are; pictures in one range, tables column by column. minmax: so in any case.
-    standard: mean 0, variance 1."""
+    """How to scale the features.
+    auto: to [0, 1], unless they are already in that range; images with one common range, tables column by column.
+    minmax: always to [0, 1].
+    standard: to mean 0 and variance 1."""
     binarise: Annotated[Binary | None, tyro.conf.arg(metavar="{threshold,inverted,sampled}")] = None
-    """Make scaled values 0 or 1, for likelihoods: by a threshold of 0.5, its inverse, or drawn once."""
+    """Convert the scaled features to 0 or 1, as likelihood benchmarks do.
+    threshold: round at 0.5. inverted: round at 0.5, then swap 0 and 1. sampled: draw each value once."""
     classes: Annotated[int | None, tyro.conf.arg(metavar="INT")] = None
-    """Number of classes. By default they are counted from the labels."""
+    """Number of classes. Default: inferred from the labels."""
     augment: Annotated[str | None, tyro.conf.arg(metavar="TERMS")] = None
-    """Change the training pictures at random, anew in every epoch: digits, photos, or terms between commas.
-    rotate=15 (degrees), scale=0.12, shear=0.2 (fractions), shift=2 (pixels): up to so much either way.
-    elastic=34:4 (alpha:sigma), flip (left and right), crop=4 (whole pixels). docs/data.md says more."""
+    """Randomly augment the training images in every epoch.
+    Pass a preset (digits, photos) or comma-separated transforms.
+    Maximum change in either direction: rotate=15 (degrees), scale=0.12, shear=0.2 (fractions), shift=2 (pixels).
+    Others: elastic=34:4 (alpha:sigma), flip (horizontal), crop=4 (pixels). See docs/data.md."""
 
     @cached_property
     def augmentation(self) -> Augmentation | None:
-        """What `augment` says."""
+        """The parsed `augment` option, or None if images are not augmented."""
         return None if self.augment is None else Augmentation.parse(self.augment)
 
 
 @dataclass(frozen=True)
 class ModelOptions:
-    """What to train."""
+    """Model architecture and initialization."""
 
     model: str = "dbn"
-    """dbn:784-500-500-2000 (the input first), mlp:784-500-10, cnn:28x28-conv32@5-max2-512-10, lenet5, lenet5-softmax,
-    cifar-quick, or module:function returning a torch module. Plain 'dbn', 'mlp' and 'cnn' fit the data: a dbn has
-    three layers for pictures, one of 100 for tables. docs/convolutional.md lists the layers of a cnn."""
+    """Model to train.
+    With layer sizes, input first: dbn:784-500-500-2000, mlp:784-500-10, cnn:28x28-conv32@5-max2-512-10.
+    Fixed architectures: lenet5, lenet5-softmax, cifar-quick.
+    Your own: module:function, where the function returns a torch.nn.Module.
+    Without sizes, dbn, mlp and cnn are sized to fit the data.
+    A DBN then gets three layers for images and one layer of 100 units for tables.
+    See docs/convolutional.md for the layers of a CNN."""
     units: VisibleUnits = option("bernoulli", needs=["dbn"])
-    """Visible units of the lowest RBM; gaussian ones have --scale standard unless another is given.
-    learnt-gaussian: each learns its variance. potts: a softmax for each column of words or whole numbers."""
+    """Type of the visible units in the lowest RBM. Gaussian units change the default --scale to standard.
+    learnt-gaussian: Gaussian units that each learn their variance.
+    potts: one softmax for each categorical or integer column."""
     groups: Annotated[str | None, tyro.conf.arg(metavar="SIZES")] = option(None, needs=["dbn"])
-    """Of potts units, where the data are one-hot already: one size for all groups (21), or each one's (3,2,5)."""
+    """Group sizes of Potts units, for data that is already one-hot encoded.
+    Pass one size for all groups (21), or one size per group (3,2,5)."""
     initial_std: float = option(Usual(0.01), needs=["dbn"])
-    """Standard deviation of the initial RBM weights. 0.1 for a DBN that learns in few steps, unless given."""
+    """Standard deviation of the initial RBM weights.
+    For a DBN that trains for few steps, the default is raised to 0.1 or 0.3."""
     activation: Activation = option("relu", needs=["activation"])
-    """Activation function of an mlp or a cnn."""
+    """Activation function of an MLP or a CNN."""
     mlp_start: Start = option("fan-in", needs=["mlp"])
-    """Initial weights of an mlp, uniform. fan-in: up to 1/sqrt(inputs) on either side of 0.
-    glorot: up to sqrt(6/(inputs + outputs)), biases too. unit-interval: from 0 to 1, biases too."""
+    """Uniform weight initialization of an MLP.
+    fan-in: within ±1/sqrt(inputs).
+    glorot: within ±sqrt(6/(inputs + outputs)), including the biases.
+    unit-interval: from 0 to 1, including the biases."""
     outputs: Outputs = "softmax"
-    """Output layer of a classifier. softmax: classes exclude each other. logistic: each has its own cross-entropy.
-    A regression has linear ones."""
+    """Output layer of a classifier. Regression always uses linear outputs.
+    softmax: mutually exclusive classes. logistic: a binary cross-entropy for each class."""
 
     @cached_property
     def description(self) -> ModelDescription:
-        """What `model` says."""
+        """The parsed `model` option."""
         return ModelDescription.parse(self.model)
 
 
 @dataclass(frozen=True)
 class TrainingOptions:
-    """How to train: every layer of a DBN (--pretraining), or the whole of another model (back-propagation)."""
+    """Training of a model by backpropagation, or pretraining of each layer of a DBN."""
 
     epochs: int = 20
-    """Passes over the data: of each DBN layer, or of the model. An upper limit with --stop convergence."""
+    """Number of passes over the data, per layer for a DBN. With --stop convergence, this is the maximum."""
     batch_size: Annotated[int | None, tyro.conf.arg(metavar="INT")] = None
-    """Examples of a minibatch, on each worker. 100 unless given. Less where the data are few:
-    a 64th of those that are shared out, but at least 20 of one process, or 5 of a worker that steps by itself."""
-    optimizer: RuleName = option("sgd", needs=["update rule"])
-    """Update rule, as torch has it (adamw: with --weight-decay). Convolutional networks have
-    a rule, a rate and a schedule of their own, unless others are given."""
-    learning_rate: float = option(Usual(0.1), needs=["update rule"])
-    """Initial learning rate, or --lr for short. By default --steps chooses it."""
+    """Number of examples in a minibatch, per worker.
+    Default: 100.
+    Small datasets get 1/64 of each worker's examples.
+    The minimum is 20 in total per synchronous step, or 5 for a worker that takes local steps."""
+    optimizer: RuleName = option("sgd", needs=["optimizer"])
+    """Optimizer, as in torch.optim. adamw uses --weight-decay.
+    Convolutional networks have their own default optimizer, learning rate and schedule."""
+    learning_rate: float = option(Usual(0.1), needs=["optimizer"])
+    """Initial learning rate. Default: chosen by --defaults. Alias: --lr."""
     steps: Annotated[Steps, tyro.conf.arg(name="defaults")] = option("auto", resumable=True)
-    """How to choose the learning rate, momentum, minibatch and clipping that you do not give.
-    suited: to suit the update rule, strategy, number of workers and data.
-    plain: fixed defaults. auto: suited, unless you give the phase's learning rate. Alias: --steps."""
-    momentum: Annotated[float | None, tyro.conf.arg(metavar="FLOAT", help=MOMENTUM)] = option(
-        None, needs=["update rule"]
+    """How to choose the learning rate, momentum, batch size and gradient clipping if you do not set them.
+    suited: adapt them to the optimizer, strategy, number of workers and data.
+    plain: use fixed values.
+    auto: suited, unless you set the learning rate of that phase. Alias: --steps."""
+    momentum: Annotated[float | None, tyro.conf.arg(metavar="FLOAT", help=_MOMENTUM_HELP)] = option(
+        None, needs=["optimizer"]
     )
     early_momentum: Annotated[float | None, tyro.conf.arg(metavar="FLOAT")] = None
-    """Momentum of sgd during --early-epochs. The default is 0.5, or --momentum if that is less."""
+    """Momentum of SGD during the first --early-epochs. Default: 0.5, or --momentum if that is lower."""
     early_epochs: int = 5
-    """Length of the early phase, in epochs."""
-    schedule: Schedule = option("constant", needs=["update rule"])
-    """How the learning rate changes over the epochs."""
-    warm_up: Annotated[int, tyro.conf.arg(metavar="EPOCHS")] = option(0, needs=["update rule"])
-    """Epochs in which the learning rate rises linearly, before --schedule begins."""
-    clip_norm: Annotated[float | None, tyro.conf.arg(metavar="NORM")] = option(None, needs=["update rule"])
-    """Scale gradients that are longer down to this norm before the update; inf: never. Workers that push gradients
-    scale them before they do. Chosen as --steps says unless given."""
-    accumulate: Annotated[int, tyro.conf.arg(metavar="N")] = option(1, needs=["update rule"])
-    """Make one update for so many minibatches, by the mean of their gradients."""
+    """Number of initial epochs that use --early-momentum."""
+    schedule: Schedule = option("constant", needs=["optimizer"])
+    """Learning rate schedule over the epochs."""
+    warm_up: Annotated[int, tyro.conf.arg(metavar="EPOCHS")] = option(0, needs=["optimizer"])
+    """Number of epochs of linear learning rate warm-up before --schedule starts."""
+    clip_norm: Annotated[float | None, tyro.conf.arg(metavar="NORM")] = option(None, needs=["optimizer"])
+    """Clip gradients to this norm before each update; inf disables clipping.
+    Workers that send gradients to a parameter server clip them first. Default: chosen by --defaults."""
+    accumulate: Annotated[int, tyro.conf.arg(metavar="N")] = option(1, needs=["optimizer"])
+    """Number of minibatches whose gradients are averaged for each update."""
     decay: Decay = "all"
-    """Which parameters adamw decays.
-    weights: not biases and normalisation, whose parameters have fewer than two dimensions."""
+    """Parameters that AdamW applies weight decay to.
+    weights: skip parameters with fewer than two dimensions, such as biases and normalization layers."""
     weight_decay: float = option(WEIGHT_DECAY, needs=["adamw"])
-    """Weight decay of adamw. Each update shrinks a parameter by this fraction times the learning rate."""
+    """Weight decay of AdamW. Each update shrinks a parameter by this fraction times the learning rate."""
     weight_cost: float = option(0.0002, needs=["dbn"])
     """L2 penalty on RBM weights."""
     penalty: float = 0.0
-    """L2 penalty on the weights of an mlp or a module, not on biases.
-    The loss gains penalty / 2 times their sum of squares, divided by the size of a worker's minibatch."""
+    """L2 penalty on the weights (not the biases) of an MLP or a custom module.
+    It adds penalty / 2 times the sum of squared weights, divided by the per-worker batch size, to the loss."""
     pretraining: LayerObjective = option("contrastive", needs=["dbn"])
-    """How the layers of a dbn learn.
+    """How to pretrain the layers of a DBN.
     contrastive: as RBMs, by contrastive divergence.
-    denoising: as autoencoders, which restore corrupted examples."""
+    denoising: as denoising autoencoders, which reconstruct corrupted examples."""
     corruption: float = option(0.3, needs=["dbn", "denoising"])
-    """Probability that denoising sets an input to 0."""
+    """Probability that --pretraining denoising sets an input to 0."""
     gibbs_steps: int = option(1, needs=["dbn", "contrastive"])
-    """k of CD-k and PCD-k."""
+    """Number of Gibbs steps per update: the k of CD-k and PCD-k."""
     persistent: bool = option(False, needs=["dbn", "contrastive"])
-    """Persistent contrastive divergence, with as many chains as a minibatch has examples."""
-    temperatures: int = option(1, needs=["dbn", "contrastive", "whole layers"], least=1)
-    """Parallel tempering: each --persistent chain has so many, with inverse temperatures evenly from 1 to 0."""
-    centred: bool = option(False, needs=["dbn", "contrastive", "whole layers"])
-    """Centre all units at their means (Melchior et al. 2016): a better likelihood, also of inverted data."""
-    bias_start: BiasStart = option("zero", needs=["dbn", "whole layers"])
-    """Initial visible biases. data: the log-odds of the data's means, or these means themselves for gaussian units."""
+    """Use persistent contrastive divergence, with one chain per example of a minibatch."""
+    temperatures: int = option(1, needs=["dbn", "contrastive", "unsharded layers"], least=1)
+    """Number of temperatures per --persistent chain, for parallel tempering.
+    The inverse temperatures are evenly spaced from 1 to 0."""
+    centred: bool = option(False, needs=["dbn", "contrastive", "unsharded layers"])
+    """Center all RBM units at their means (Melchior et al. 2016).
+    This improves the likelihood, also on inverted data."""
+    bias_start: BiasStart = option("zero", needs=["dbn", "unsharded layers"])
+    """Initialization of the visible biases of an RBM.
+    data: the log-odds of the feature means, or the means themselves for Gaussian units."""
     likelihood_each: Annotated[int | None, tyro.conf.arg(metavar="EPOCHS")] = option(
-        None, needs=["dbn", "contrastive", "whole layers"], least=1
+        None, needs=["dbn", "contrastive", "unsharded layers"], least=1
     )
-    """Estimate the log-likelihood of held-out examples so often, roughly, and carefully in the end.
-    --patience and --keep best then watch it."""
+    """Estimate the held-out log-likelihood at this interval in epochs: roughly during training, precisely at the end.
+    --patience and --keep best then monitor the log-likelihood."""
     draw: Annotated[str | None, tyro.conf.arg(metavar="PARTS")] = option(None, needs=["dbn", "contrastive"])
-    """Sample binary states in place of an RBM's probabilities. Give one of these, or reconstruction,outputs.
-    reconstruction: of the visible units in the negative phase.
-    outputs: of the hidden units, from which the next layer learns."""
+    """Use sampled binary states instead of an RBM's probabilities. Pass one value, or both as reconstruction,outputs.
+    reconstruction: sample the visible units in the negative phase.
+    outputs: sample the hidden units that the next layer trains on."""
     stop: StopRule = "epochs"
-    """epochs: a fixed number. convergence: until the error has not fallen by --tolerance for three epochs.
-    Asynchronous strategies watch the minibatch loss. Epochs that end with the same push count as one."""
+    """When to stop training.
+    epochs: after --epochs.
+    convergence: when the training error has not improved by --tolerance for three epochs.
+    Asynchronous strategies monitor the minibatch loss, and count epochs that end with the same push as one."""
     tolerance: float = 0.01
-    """The least fall of the error that counts, as a fraction of the error."""
-    patience: Annotated[int | None, tyro.conf.arg(metavar="EPOCHS")] = option(None, needs=["network", "in step"])
-    """Early stopping: end after so many epochs without a new lowest loss on the validation part.
-    That is held out of the training examples (--validation-fraction)."""
-    keep: Kept = option("last", needs=["network", "in step"])
-    """Which weights to keep. best: those of the epoch with the lowest loss on the validation part."""
+    """Smallest relative decrease of the error that --stop convergence counts as an improvement."""
+    patience: Annotated[int | None, tyro.conf.arg(metavar="EPOCHS")] = option(None, needs=["network", "synchronous"])
+    """Stop early after this many epochs without a new lowest validation loss.
+    The validation set is held out of the training set (see --validation-fraction)."""
+    keep: Kept = option("last", needs=["network", "synchronous"])
+    """Which weights to keep: those of the last epoch, or of the epoch with the lowest validation loss (best)."""
     seed: int = 0
-    """Seed of all randomness: split, initial weights, order of the data, noise."""
+    """Random seed for the data split, initial weights, data order and noise."""
     dtype: Arithmetic = "float32"
-    """bf16-mixed: bfloat16 matrix products with float32 weights.
-    tf32: float32, whose factors a GPU rounds to 10 bits for its products; the CPU does not.
-    auto: bf16-mixed where such products are at least 1.3 times as fast on this machine, else float32."""
+    """Floating-point precision of training.
+    bf16-mixed: bfloat16 matmuls with float32 weights.
+    tf32: float32, with matmul inputs rounded to a 10-bit mantissa on a GPU; plain float32 on the CPU.
+    auto: bf16-mixed if its matmuls are at least 1.3 times as fast on this machine, otherwise float32."""
     products: Annotated[str, tyro.conf.arg(name="matmul", metavar="NAME")] = "auto"
-    """Who multiplies matrices on the CPU: tiled (ours, which skips zeros), torch, onednn or openblas.
-    plain: torch, with the bits of a plain loop. auto: plain for small runs, else the fastest here (docs/speed.md).
-    Alias: --products."""
+    """Matmul implementation on the CPU: tiled (built in, skips zeros), torch, onednn or openblas.
+    plain: torch, bitwise identical to a plain PyTorch training loop.
+    auto: plain for small runs, otherwise the fastest on this machine (see docs/speed.md). Alias: --products."""
     device: Device = option("cpu", resumable=True, local=True)
-    """cuda: a GPU for each process; simulated workers share one.
-    auto: cuda where torch sees a GPU, else cpu."""
+    """Device to train on.
+    cuda: one GPU per process; simulated workers share one GPU.
+    auto: cuda if torch finds a GPU, otherwise cpu."""
 
     @property
     def precision(self) -> Precision:
-        """`dtype`, once it is decided."""
+        """The `dtype` option, which must already be resolved from "auto"."""
         if self.dtype == "auto":
-            raise ValueError("dtype is still auto: decide it first (anabranch.training.device.decided).")
+            raise ValueError("dtype is still 'auto'. Resolve it first with anabranch.training.device.")
         return self.dtype
 
     @property
     def place(self) -> torch.device:
-        """`device`, once it is decided."""
+        """The `device` option as a `torch.device`. It must already be resolved from "auto"."""
         if self.device == "auto":
-            raise ValueError("device is still auto: decide it first (anabranch.training.device.with_device).")
+            raise ValueError("device is still 'auto'. Resolve it first with anabranch.training.device.")
         return torch.device(self.device)
 
     @property
     def kept(self) -> torch.dtype:
-        """Of the values of features in memory: float64 stay as precise as they are where the run computes so."""
+        """The dtype of floating-point features in memory: float64 for a float64 run, otherwise float32."""
         return torch.float64 if self.dtype == "float64" else torch.float32
 
     @property
     def numerics(self) -> Numerics:
-        """In what the run computes, once `dtype` and `device` are decided."""
+        """The precision, device and matmul implementation of the run. `dtype` and `device` must be resolved."""
         return Numerics(self.precision, self.place, self.products)
 
 
 @dataclass(frozen=True)
 class FineTuningOptions:
-    """How to fine-tune a pretrained DBN as a classifier, by back-propagation."""
+    """Fine-tuning of a pretrained DBN as a classifier, by backpropagation."""
 
     finetune_epochs: int = 20
-    """Passes over the data; 0 leaves the network unsupervised. An upper limit with --finetune-stop convergence."""
+    """Number of fine-tuning epochs; 0 skips fine-tuning. With --finetune-stop convergence, this is the maximum."""
     finetune_batch_size: Annotated[int | None, tyro.conf.arg(metavar="INT")] = None
-    """As --batch-size."""
+    """Per-worker batch size for fine-tuning. Default: 100, or less for small datasets (see --batch-size)."""
     finetune_optimizer: RuleName = option("sgd", needs=["fine-tuning"])
-    """Update rule."""
+    """Optimizer for fine-tuning."""
     finetune_learning_rate: float = option(Usual(0.5), needs=["fine-tuning"])
-    """As --learning-rate."""
+    """Initial learning rate for fine-tuning. Default: chosen by --defaults."""
     finetune_momentum: Annotated[float | None, tyro.conf.arg(metavar="FLOAT")] = option(None, needs=["fine-tuning"])
-    """As --momentum."""
+    """Momentum of SGD for fine-tuning. Default: chosen by --defaults."""
     finetune_clip_norm: Annotated[float | None, tyro.conf.arg(metavar="NORM")] = option(None, needs=["fine-tuning"])
-    """As --clip-norm."""
+    """Clip gradients to this norm during fine-tuning; inf disables clipping. Default: chosen by --defaults."""
     finetune_schedule: Schedule = option("cosine", needs=["fine-tuning"])
-    """How the learning rate changes over the epochs."""
+    """Learning rate schedule over the fine-tuning epochs."""
     finetune_dropout: float = option(0.0, needs=["fine-tuning"])
-    """Probability with which a hidden unit is left out of a step."""
+    """Dropout probability of the hidden units during fine-tuning."""
     finetune_stop: StopRule = option("epochs", needs=["fine-tuning"])
-    """convergence: until the RMS error of all patterns has not fallen by the tolerance for three epochs.
-    Asynchronous strategies watch the minibatch loss."""
+    """When to stop fine-tuning.
+    epochs: after --finetune-epochs.
+    convergence: when the RMS error on the training set has not improved by --finetune-tolerance for three epochs.
+    Asynchronous strategies monitor the minibatch loss."""
     finetune_tolerance: float = option(0.01, needs=["fine-tuning"])
-    """As --tolerance."""
+    """Smallest relative decrease of the error that --finetune-stop convergence counts as an improvement."""
     finetune_strategy: Annotated[str | None, tyro.conf.arg(metavar="NAME")] = option(None, needs=["fine-tuning"])
-    """Strategy of fine-tuning; --strategy by default. Each of the two takes the options that it knows.
-    Server ranks are idle in a phase that needs none."""
+    """Strategy for fine-tuning. Each phase's strategy receives only the options that it accepts.
+    Server ranks are idle in a phase that does not need them. Default: the value of --strategy."""
     finetune_workers: Literal["all", "one"] = option("all", needs=["fine-tuning"])
-    """one: the first worker alone, as De Filippo De Grazia et al. 2012 did."""
+    """Which workers fine-tune. one: only the first worker, as in De Filippo De Grazia et al. 2012."""
 
 
 @dataclass(frozen=True)
 class RunOptions:
-    """Where the results go."""
+    """Output, logging and checkpoints."""
 
     out: Annotated[str | None, tyro.conf.arg(metavar="DIR")] = option(None, resumable=True, local=True)
-    """The run's folder, which must not exist or be empty; runs/DATA-MODEL-DATE unless given."""
+    """Run directory, which must be new or empty. Default: runs/DATA-MODEL-DATE."""
     test_each_epoch: bool = False
-    """Measure and record the test error after every epoch with labels, too."""
+    """Also measure and record the test error after every supervised epoch."""
     max_seconds: Annotated[float | None, tyro.conf.arg(metavar="SECONDS")] = option(None, least=0, resumable=True)
-    """End with the last epoch that fits into so much training time. A dbn's layers and fine-tuning share it.
-    Resume with a larger value, or inf, to continue a run that the limit ended."""
+    """Time limit for training. The run stops after the last epoch that fits.
+    The layers and the fine-tuning of a DBN share the limit.
+    To continue a run that reached the limit, resume it with a larger value or inf."""
     track: Annotated[Literal["wandb", "mlflow"] | None, tyro.conf.arg(metavar="{wandb,mlflow}")] = option(
         None, resumable=True
     )
-    """Log the options and every epoch to Weights & Biases or MLflow, as their own environment variables direct."""
+    """Log the options and per-epoch metrics to Weights & Biases or MLflow.
+    Configure the service with its own environment variables."""
     checkpoint_seconds: float = option(10.0, least=0, resumable=True)
-    """Time between checkpoints. Strategies in step write them within an epoch, too; the others at its end."""
+    """Seconds between checkpoints.
+    Synchronous strategies also write checkpoints within an epoch, other strategies only at the end of one."""
     tensorboard: bool = option(False, resumable=True)
-    """Write event files for TensorBoard, too, into the run's folder."""
+    """Also write TensorBoard event files to the run directory."""
     verbose: bool = option(False, resumable=True)
-    """Show each rank's samples a second, and the share of its time in which it waited, after every epoch."""
+    """After every epoch, print each rank's samples per second and the fraction of time that it spent waiting."""
     rules: Rules = TODAY
-    """Version of the rules that read and scale files and choose defaults.
-    2 is current. 1 and 3 are those of older runs, which keep them when resumed (docs/data.md)."""
+    """Version of the rules for reading and scaling data and for choosing defaults.
+    2 is current. Older runs use 1 or 3, and keep that version when resumed (see docs/data.md)."""
 
     @property
     def behavior(self) -> Behavior:
-        """The named settings that `rules` stands for."""
+        """The compatibility settings that the `rules` version selects."""
         return translate_rules(self.rules)
 
 
 @dataclass(frozen=True)
 class Config:
-    """All options of a run, in groups; on the command line the groups' names are left out."""
+    """All options of a run, in groups. The command line omits the group names."""
 
     data: tyro.conf.OmitArgPrefixes[DataOptions] = field(default_factory=DataOptions)
     model: tyro.conf.OmitArgPrefixes[ModelOptions] = field(default_factory=ModelOptions)
@@ -324,13 +359,13 @@ class Config:
         return getattr(getattr(self, GROUP_OF[name]), name)
 
     def changed(self, **options: Any) -> Self:
-        """With other values of these `options`, whatever their groups."""
+        """Return a copy with new values for `options`, which may belong to any group."""
         changes = {group: replace(getattr(self, group), **table) for group, table in grouped(options).items()}
         return replace(self, **changes)
 
     @cached_property
     def layout(self) -> RankLayout:
-        """The run's ranks."""
+        """The number and roles of the run's ranks."""
         return RankLayout.of(self.parallel, self.all_capabilities)
 
     def is_user_strategy(self, name: str) -> bool:
@@ -349,33 +384,35 @@ class Config:
 
     @property
     def finetuning_strategy(self) -> str:
-        """By which a pretrained DBN is fine-tuned."""
+        """The name of the strategy that fine-tunes a pretrained DBN."""
         return self.finetuning.finetune_strategy or self.parallel.strategy
 
     @property
     def finetuning_workers(self) -> int:
-        """How many fine-tune it."""
+        """The number of workers that fine-tune a pretrained DBN."""
         return 1 if self.finetuning.finetune_workers == "one" else self.parallel.workers
 
     @property
     def strategy_names(self) -> set[str]:
-        """All that the run has: one, or two where fine-tuning has its own."""
+        """The names of the run's strategies: one, or two if fine-tuning uses a different strategy."""
         return {self.parallel.strategy, *([self.finetuning_strategy] if self.finetuning.finetune_epochs else [])}
 
     def strategy_options(self, strategy: str) -> Options:
-        """What is said to `strategy` beside its update rule: all but what is for the run's other one alone."""
-        entry = self.capabilities(strategy)
-        theirs = {name for other in self.all_capabilities for name in other.takes} - set(entry.takes)
-        said = {name: value for name, value in self.parallel.of_strategy().items() if name not in theirs}
-        return Options(**said, hosting=self.layout.hosting if entry.hosted else None)
+        """Return the options to pass to `strategy`, without those that only the run's other strategy accepts."""
+        capabilities = self.capabilities(strategy)
+        excluded = {name for other in self.all_capabilities for name in other.takes} - set(capabilities.takes)
+        values = {name: value for name, value in self.parallel.of_strategy().items() if name not in excluded}
+        return Options(**values, hosting=self.layout.hosting if capabilities.hosted else None)
 
     @property
     def reading(self) -> dict[str, Any]:
-        """How the data are read and divided, as arguments of `anabranch.data.load`."""
+        """The keyword arguments for `anabranch.data.load` that control how the data is read and split."""
         data = self.data
-        classes = data.classes is not None or self.model.outputs == "logistic"
-        usual = "auto" if data.target else None if self.model.description.layered else "classification"
-        implied = "regression" if self.model.outputs == "linear" else "classification" if classes else usual
+        has_classes = data.classes is not None or self.model.outputs == "logistic"
+        default_problem = "auto" if data.target else None if self.model.description.layered else "classification"
+        implied = (
+            "regression" if self.model.outputs == "linear" else "classification" if has_classes else default_problem
+        )
         return {
             "labels": data.target or data.labels,
             "header": data.header,
@@ -391,26 +428,26 @@ class Config:
 
     @property
     def watched_fraction(self) -> float:
-        """The part of the training examples whose loss ends the run, or chooses its epoch; 0 where there is none."""
-        watching = self.training.patience is not None or self.training.keep == "best"
-        return (self.data.validation_fraction or USUAL_VALIDATION) if watching else 0.0
+        """The fraction of the training set held out for early stopping or best-epoch selection, or 0 for neither."""
+        is_monitored = self.training.patience is not None or self.training.keep == "best"
+        return (self.data.validation_fraction or USUAL_VALIDATION) if is_monitored else 0.0
 
     @property
     def measured_on(self) -> Literal["test", "validation"]:
-        """The part on which the result is measured: never one that training has looked at."""
+        """The split on which the final result is measured. A validation set that guided training is never used."""
         return "validation" if self.data.validation_fraction and not self.watched_fraction else "test"
 
 
 GROUPS = tuple(group.name for group in fields(Config) if group.name != "user_strategy")
 """The fields of `Config` that hold options. They are the tables of `config.toml`."""
-_OPTIONS = [(group, one) for group in GROUPS for one in options_of(type(getattr(Config(), group)), undeclared=True)]
-GROUP_OF = {one.name: group for group, one in _OPTIONS}
-TERMS = {one.name: one for _, one in _OPTIONS}
+_OPTIONS = [(group, spec) for group in GROUPS for spec in options_of(type(getattr(Config(), group)), undeclared=True)]
+GROUP_OF = {spec.name: group for group, spec in _OPTIONS}
+TERMS = {spec.name: spec for _, spec in _OPTIONS}
 """The declaration of every option, in the order of `--help`."""
 
 
 def grouped(options: Mapping[str, Any]) -> dict[str, dict[str, Any]]:
-    """Values by the names of options, as the tables of `config.toml`."""
+    """Sort a flat mapping of option values into the tables of `config.toml`."""
     tables: dict[str, dict[str, Any]] = {}
     for name, value in options.items():
         tables.setdefault(GROUP_OF[name], {})[name] = value

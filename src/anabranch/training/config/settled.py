@@ -1,4 +1,4 @@
-"""What a run's options leave open, decided by what is trained: see `anabranch.training.config.defaults`."""
+"""Resolution of the options that a user left unset, with the heuristics in `anabranch.training.config.defaults`."""
 
 from dataclasses import replace
 from typing import Any
@@ -29,24 +29,24 @@ def settled(
     offset: float = 0.0,
     parameters: int | None = None,
 ) -> Config:
-    """`config` with what it leaves open (steps, a validation part), for so many training examples.
+    """Return `config` with default values for its unset hyperparameters and validation fraction.
 
     Args:
-        config: all options.
-        examples: of all workers.
-        layerwise: whether a DBN is trained, layer by layer; by default what the model's name says.
-        variance: of the examples' columns, where visible units are Gaussian.
-        offset: squared length of the examples' mean, where a network gets them as rows.
-        parameters: how many the model has, if that is known.
+        config: Options of the run.
+        examples: Number of training examples over all workers.
+        layerwise: Whether a DBN is trained layer by layer. Default: inferred from the `model` option.
+        variance: Variance of the features, if the visible units are Gaussian.
+        offset: Squared norm of the mean example, if the network takes flat inputs.
+        parameters: Number of model parameters, if known.
     """
     if layerwise is None:
         layerwise = config.model.description.kind == "dbn"
     if config.data.deal.startswith("dirichlet") and config.parallel.dirichlet_prior is None:
-        config = config.changed(dirichlet_prior="frequencies")  # stored, because older runs without it are uniform
-    of = config.capabilities(), config.parallel.workers, examples
+        config = config.changed(dirichlet_prior="frequencies")  # Stored, because runs without it load as uniform.
+    common_arguments = config.capabilities(), config.parallel.workers, examples
     if layerwise:
-        trained: StepRules = RBMStepRules(
-            *of,
+        heuristics: StepRules = RBMStepRules(
+            *common_arguments,
             persistent=config.training.persistent,
             variance=variance,
             served=config.layout.servers > 0,
@@ -56,84 +56,95 @@ def settled(
         model = config.model.description
         sigmoid = model.activated and config.model.activation == "sigmoid"
         small = not model.layered and parameters is not None and parameters < SMALL_MODULE
-        # Filters see small parts of a picture, so the offset of the whole input does not matter to them.
-        trained = StepRules(
-            *of, 0.0 if model.of_pictures else offset, model.of_pictures, sigmoid=sigmoid, small_module=small
+        # Filters see small patches of an image, so the offset of the full input does not matter to them.
+        heuristics = StepRules(
+            *common_arguments,
+            0.0 if model.of_pictures else offset,
+            model.of_pictures,
+            sigmoid=sigmoid,
+            small_module=small,
         )
-    few = layerwise and config.training.epochs * max(USUAL_STEPS, examples // USUAL_BATCH) < FEW_STEPS
+    is_short_run = layerwise and config.training.epochs * max(USUAL_STEPS, examples // USUAL_BATCH) < FEW_STEPS
     return replace(
         config,
         data=replace(config.data, validation_fraction=config.watched_fraction or config.data.validation_fraction),
-        model=_begun(config, trained) if few else config.model,
-        parallel=_met(config, trained),
-        training=_first(config, trained),
-        finetuning=_second(config, examples, layerwise=layerwise, few=few),
+        model=_resolve_initial_std(config, heuristics) if is_short_run else config.model,
+        parallel=_resolve_strategy_options(config, heuristics),
+        training=_resolve_training(config, heuristics),
+        finetuning=_resolve_finetuning(config, examples, layerwise=layerwise, few=is_short_run),
     )
 
 
-def _first(config: Config, trained: StepRules) -> TrainingOptions:
-    """How it is trained."""
+def _resolve_training(config: Config, heuristics: StepRules) -> TrainingOptions:
+    """Return the training options with default values for the unset hyperparameters."""
     phase = PhaseOptions.of(config.training)
-    if _suits(config, phase):
-        return phase.suited(trained).within(config.training)
-    of = config.capabilities(), trained.workers, trained.examples
-    return phase.settled(*of, config.run.behavior).within(config.training)
+    if _uses_heuristics(config, phase):
+        return phase.suited(heuristics).within(config.training)
+    arguments = config.capabilities(), heuristics.workers, heuristics.examples
+    return phase.settled(*arguments, config.run.behavior).within(config.training)
 
 
-def _begun(config: Config, trained: StepRules) -> ModelOptions:
-    """With the first weights of a DBN that learns in few steps."""
-    if not (isinstance(config.model.initial_std, Usual) and _suits(config, PhaseOptions.of(config.training))):
+def _resolve_initial_std(config: Config, heuristics: StepRules) -> ModelOptions:
+    """Return the model options with larger initial weights for a DBN that trains for few steps."""
+    if not (isinstance(config.model.initial_std, Usual) and _uses_heuristics(config, PhaseOptions.of(config.training))):
         return config.model
-    bold = config.training.persistent or trained.sluggish or not trained.entry.ruled
-    return replace(config.model, initial_std=BOLD_STD if bold else EAGER_STD)
+    use_large_std = config.training.persistent or heuristics.sluggish or not heuristics.entry.ruled
+    return replace(config.model, initial_std=BOLD_STD if use_large_std else EAGER_STD)
 
 
-def _met(config: Config, trained: StepRules) -> ParallelOptions:
-    """With the options that suit the strategy, where one has all phases."""
+def _resolve_strategy_options(config: Config, heuristics: StepRules) -> ParallelOptions:
+    """Return the parallel options with heuristic defaults for the strategy, if all phases use the same strategy."""
     options = config.parallel
-    if config.finetuning_strategy != options.strategy or not _suits(config, PhaseOptions.of(config.training)):
+    if config.finetuning_strategy != options.strategy or not _uses_heuristics(config, PhaseOptions.of(config.training)):
         return options
-    chosen: dict[str, Any] = trained.options(config.training.epochs, options.of_strategy())
+    chosen: dict[str, Any] = heuristics.options(config.training.epochs, options.of_strategy())
     return replace(options, **chosen)
 
 
-def _second(config: Config, examples: int, *, layerwise: bool, few: bool) -> FineTuningOptions:
-    """How a DBN is fine-tuned."""
+def _resolve_finetuning(config: Config, examples: int, *, layerwise: bool, few: bool) -> FineTuningOptions:
+    """Return the fine-tuning options with default values for the unset hyperparameters."""
     phase = PhaseOptions.of(config.finetuning)
     strategy, workers = config.capabilities(config.finetuning_strategy), config.finetuning_workers
-    if not (layerwise and _suits(config, phase)):
+    if not (layerwise and _uses_heuristics(config, phase)):
         return phase.settled(strategy, workers, examples, config.run.behavior).within(config.finetuning)
-    trained = StepRules(strategy, workers, examples, pretrained=True)
-    if few and not trained.sluggish and isinstance(phase.learning_rate, Usual):
+    heuristics = StepRules(strategy, workers, examples, pretrained=True)
+    if few and not heuristics.sluggish and isinstance(phase.learning_rate, Usual):
         phase = replace(phase, learning_rate=Usual(CAUTIOUS_RATE))
-    return phase.suited(trained).within(config.finetuning)
+    return phase.suited(heuristics).within(config.finetuning)
 
 
-def chosen_steps(config: Config, made: Config) -> str:
-    """What `made`, which is `config` settled, has chosen for its first phase, and for whom; "" if it was told all."""
-    options, workers = PhaseOptions.of(made.training), made.parallel.workers
-    if not (isinstance(config.training.learning_rate, Usual) and _suits(config, PhaseOptions.of(config.training))):
+def chosen_steps(config: Config, resolved: Config) -> str:
+    """Return a log line with the hyperparameters that the heuristics chose for the first phase, or "" if none.
+
+    The first argument holds the user's options, and the second the same config with its defaults resolved.
+    """
+    options, workers = PhaseOptions.of(resolved.training), resolved.parallel.workers
+    if not (
+        isinstance(config.training.learning_rate, Usual) and _uses_heuristics(config, PhaseOptions.of(config.training))
+    ):
         return ""
-    rule = {"rate": options.learning_rate, "momentum": options.momentum, "batch": options.batch}
-    chosen: dict[str, Any] = rule | {"clip": options.clip_norm} if made.capabilities().ruled else {}
-    given = config.parallel.of_strategy()
+    optimizer_values = {"lr": options.learning_rate, "momentum": options.momentum, "batch": options.batch}
+    chosen: dict[str, Any] = optimizer_values | {"clip": options.clip_norm} if resolved.capabilities().ruled else {}
+    user_options = config.parallel.of_strategy()
     chosen |= {
-        name.replace("_", " "): value for name, value in made.parallel.of_strategy().items() if name not in given
+        name.replace("_", " "): value
+        for name, value in resolved.parallel.of_strategy().items()
+        if name not in user_options
     }
-    said = ", ".join(f"{name} {str(value).removesuffix('.0')}" for name, value in chosen.items() if value)
-    return said and f"steps for {made.parallel.strategy} with {counted(workers, 'worker')}: {said}"
+    summary = ", ".join(f"{name} {str(value).removesuffix('.0')}" for name, value in chosen.items() if value)
+    return summary and f"hyperparameters for {resolved.parallel.strategy} with {counted(workers, 'worker')}: {summary}"
 
 
 def with_scale(config: Config) -> Config:
-    """`config` with the scaling that Gaussian units want, if none is given."""
-    wanted = config.model.units.endswith("gaussian") and config.data.scale == "auto"
-    if not (wanted and _suits(config, PhaseOptions.of(config.training))):
+    """Return `config` with standard scaling if it has Gaussian units and the user chose no scaling."""
+    needs_scaling = config.model.units.endswith("gaussian") and config.data.scale == "auto"
+    if not (needs_scaling and _uses_heuristics(config, PhaseOptions.of(config.training))):
         return config
     return config.changed(scale="standard")
 
 
-def _suits(config: Config, phase: PhaseOptions) -> bool:
-    """Whether what `phase` leaves open is to suit what it trains."""
+def _uses_heuristics(config: Config, phase: PhaseOptions) -> bool:
+    """Return whether the unset hyperparameters of `phase` are chosen by heuristics instead of fixed defaults."""
     steps = config.training.steps
     if not config.run.behavior.suited_steps:
         return False

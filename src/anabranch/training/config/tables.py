@@ -1,4 +1,4 @@
-"""Options as the tables of a TOML file: a run's own `config.toml`, a person's file, and the presets of papers."""
+"""Conversion between a `Config` and TOML tables, for `config.toml`, user files and presets."""
 
 import dataclasses
 from pathlib import Path
@@ -12,7 +12,7 @@ from anabranch.utils.fields import to_stored_options
 from anabranch.utils.toml import dump_dataclass, read_tables, update_dataclass
 
 _PCD = {"persistent": True, "batch_size": 100, "momentum": 0.0, "weight_cost": 0.0, "bias_start": "data"}
-_MELCHIOR: dict[str, dict[str, Any]] = {  # as PyDeep, the library of Melchior, Fischer & Wiskott 2016, has it
+_MELCHIOR: dict[str, dict[str, Any]] = {  # Follows PyDeep, the library of Melchior, Fischer & Wiskott 2016.
     "data": {"data": "mnist", "binarise": "threshold"},
     "model": {"model": "dbn:784-16", "initial_std": 0.2},
     "training": _PCD | {"epochs": 50, "learning_rate": 0.01, "centred": True, "likelihood_each": 5},
@@ -22,7 +22,7 @@ _MELCHIOR: dict[str, dict[str, Any]] = {  # as PyDeep, the library of Melchior, 
 PRESETS: dict[str, dict[str, Any]] = {
     "melchior": _MELCHIOR,
     "melchior-plain": _MELCHIOR | {"training": _MELCHIOR["training"] | {"centred": False}},
-    # The machine and data of Salakhutdinov & Murray 2008, by a recipe of our own.
+    # The RBM and data of Salakhutdinov & Murray 2008, with different training hyperparameters.
     "mnist-rbm": {
         "data": {"data": "mnist", "binarise": "sampled"},
         "model": {"model": "dbn:784-500"},
@@ -32,8 +32,8 @@ PRESETS: dict[str, dict[str, Any]] = {
         "finetuning": {"finetune_epochs": 0},
     },
     # De Filippo De Grazia, Stoianov & Zorzi 2012: 784-500-500-2000, minibatches of 125, 50 epochs a layer as in Hinton
-    # & Salakhutdinov 2006, fine-tuning on one processor. The paper leaves the fine-tuning's method open,
-    # but ends it by the error, where ours has a fixed length; docs/degrazia2012.md says more.
+    # & Salakhutdinov 2006, fine-tuning on one processor. The paper does not specify the fine-tuning method. It stops on
+    # convergence, whereas this preset uses a fixed number of epochs. See docs/degrazia2012.md.
     "degrazia": {
         "model": {"model": "dbn:784-500-500-2000"},
         "training": {"epochs": 50, "batch_size": 125, "tolerance": 0.003},
@@ -49,42 +49,46 @@ PRESETS: dict[str, dict[str, Any]] = {
 
 
 STORED = Config(training=TrainingOptions(steps="plain", products="plain"), run=RunOptions(rules=1))
-"""What options a run has that its `config.toml` does not name: those of release 0.1.0."""
+"""The defaults of release 0.1.0, which apply to options that are missing from a stored `config.toml`."""
 
 
 def preset(name: str) -> Config:
-    """The options of a paper's experiment."""
+    """Return the config of the preset `name`."""
     if name not in PRESETS:
         raise unknown_name("preset", name, PRESETS)
     return updated(Config(), PRESETS[name], f"preset {name}")
 
 
 def read_toml(path: Path, base: Config, *, with_out: bool = True) -> Config:
-    """`base`, changed by a file of tables like those of a run's `config.toml`.
+    """Return `base` updated with the options in a TOML file that has the format of `config.toml`.
 
-    If it is that of a run of release 0.1.0, which names all options that there were, it is read by the rules of then.
-    Without `with_out` the file in a run's folder does not name that folder.
-
-    Raises:
-        UsageError: no such file, no TOML, or an option that does not exist or has the wrong type.
+    A file that has all tables is taken to be a stored run. Options that did not exist when it was written get the
+    behavior of that release. If `with_out` is false, the `out` option of a file in a run directory is ignored.
     """
     tables = read_tables(path, "configuration")
-    whole = tables.keys() >= set(GROUPS)
-    if whole and isinstance(own := tables["run"], dict) and "rules" not in own:
+    is_stored_run = tables.keys() >= set(GROUPS)
+    if is_stored_run and isinstance(run_table := tables["run"], dict) and "rules" not in run_table:
         base = updated(base, {"run": {"rules": STORED.run.rules}}, str(path))
-    elif whole and isinstance(own, dict) and own["rules"] == 2 and "steps" not in tables["training"]:
-        own["rules"] = 3  # what 2 meant before runs had such an option
-    if whole:  # of a run before there was a choice, unless it says otherwise
+    elif (
+        is_stored_run and isinstance(run_table, dict) and run_table["rules"] == 2 and "steps" not in tables["training"]
+    ):
+        run_table["rules"] = 3  # Version 3 is what version 2 meant before the `steps` option existed.
+    if is_stored_run:  # Runs that do not store `products` predate that option.
         base = base.changed(products=STORED.training.products)
-    if whole and isinstance(data := tables["data"], dict) and str(data.get("deal")).startswith("dirichlet"):
-        base = base.changed(dirichlet_prior="uniform")  # the partition of runs that do not store this option
-    if whole and not with_out and isinstance(tables["run"], dict) and path.with_name("environment.json").exists():
+    if is_stored_run and isinstance(data := tables["data"], dict) and str(data.get("deal")).startswith("dirichlet"):
+        base = base.changed(dirichlet_prior="uniform")  # Runs that do not store this option used a uniform prior.
+    if (
+        is_stored_run
+        and not with_out
+        and isinstance(tables["run"], dict)
+        and path.with_name("environment.json").exists()
+    ):
         tables["run"].pop("out", None)
     return updated(base, tables, str(path))
 
 
 def stored_config(path: Path) -> Config:
-    """The options of the run whose `config.toml` this is."""
+    """Load the config of a stored run from its `config.toml` at `path`."""
     return read_toml(path, STORED)
 
 
@@ -100,16 +104,16 @@ def updated(config: Config, tables: dict[str, Any], source: str) -> Config:
 
 
 def tables(config: Config) -> dict[str, dict[str, Any]]:
-    """Return the tables of `config.toml`. Options that are None are left out."""
+    """Return `config` as the tables of `config.toml`, omitting options that are None."""
     return {name: dump_dataclass(getattr(config, name)) for name in GROUPS}
 
 
 def with_usual(config: Config, model: str, target: str | None = None) -> Config:
-    """`config` with the options of training that suit `model`, as `--model` has it, and a table with a `target`."""
+    """Return `config` with the default training options for a `--model` value and, if set, a `--target` column."""
     try:
         kind = ModelDescription.parse(model).kind
     except UsageError:
-        return config  # whoever builds the model says what is wrong
+        return config  # The error is reported when the model is built.
     if target and kind == "mlp":
         return config.changed(scale="standard", schedule="cosine")
     return config.changed(**ARCHITECTURES[kind].training) if kind in ARCHITECTURES else config

@@ -1,0 +1,102 @@
+"""Common command-line mistakes get an error that points to the right option, and common aliases are accepted."""
+
+from pathlib import Path
+
+import pytest
+
+from anabranch.cli.main import main
+from anabranch.training.config.arguments import TrainArguments, parse
+
+
+@pytest.fixture(autouse=True)
+def _work_in_tmp_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+
+
+def usage_error(capsys: pytest.CaptureFixture[str], command: str) -> str:
+    """Run `command`, check that it exits with code 2, and return its error message."""
+    assert main(command.split()) == 2
+    return capsys.readouterr().err
+
+
+def parse_train(arguments: str) -> TrainArguments:
+    return parse(arguments.split(), "anabranch train", "", TrainArguments)
+
+
+@pytest.mark.parametrize("model", ["resnet18", "mynet.py", "lenet.py"])
+def test_unknown_model_lists_built_in_models_and_explains_import_paths(
+    capsys: pytest.CaptureFixture[str], model: str
+) -> None:
+    message = usage_error(capsys, f"train --model {model}")
+    for expected in (model, "dbn", "mlp", "cnn", "lenet5", "cifar-quick", "module:function"):
+        assert expected in message
+    assert "did you mean" not in message.lower()
+
+
+def test_python_file_as_model_is_shown_as_an_import_path(capsys: pytest.CaptureFixture[str]) -> None:
+    assert "--model tinynet:build" in usage_error(capsys, "train --model tinynet.py")
+
+
+@pytest.mark.parametrize(("typo", "model"), [("lenet", "lenet5"), ("MLP", "mlp"), ("dnb:64-10", "dbn")])
+def test_misspelled_model_suggests_the_built_in_name(capsys: pytest.CaptureFixture[str], typo: str, model: str) -> None:
+    assert f"Did you mean '{model}'?" in usage_error(capsys, f"train --model {typo}")
+
+
+@pytest.mark.parametrize(
+    ("command", "hints"),
+    [
+        ("train --cluster ethernet-1g", ["anabranch simulate --cluster ethernet-1g"]),
+        ("simulate --nodes 8", ["--workers", "--tasks-per-node"]),
+        ("compare --nodes=8", ["--workers", "--tasks-per-node"]),
+        ("train wine.csv", ["--data wine.csv"]),
+        ("train mnist", ["--data mnist"]),
+        ("train --epochs 3 wine.csv", ["--data wine.csv"]),
+        ("compare --strategies allreduce averaging", ["commas", "--strategies allreduce,averaging"]),
+        ("train --ignore id name", ["commas", "--ignore id,name"]),
+        ("train --backend nccl", ["--backend", "nccl", "simulated, mpi, torch", "Gloo"]),
+        ("train --world=nccl", ["--backend", "nccl", "simulated, mpi, torch"]),
+        ("train --parallelism rows", ["--parallelism", "rows", "tensor, pipeline, hybrid"]),
+        ("split --model mlp:8-8-2 --parallelism rows", ["--parallelism", "rows", "tensor, pipeline, hybrid"]),
+    ],
+)
+def test_mistake_points_to_the_right_option(capsys: pytest.CaptureFixture[str], command: str, hints: list[str]) -> None:
+    message = usage_error(capsys, command)
+    for hint in hints:
+        assert hint in message
+
+
+@pytest.mark.parametrize(("option", "other"), [("--target", "--labels"), ("--labels", "--target")])
+def test_misspelled_column_names_the_option_that_was_passed(
+    capsys: pytest.CaptureFixture[str], option: str, other: str
+) -> None:
+    Path("houses.csv").write_text("area,price\n1,2\n3,4\n5,6\n")
+    message = usage_error(capsys, f"train --data houses.csv {option} prise")
+    assert option in message
+    assert "'price'" in message
+    assert other not in message
+
+
+def test_values_that_look_like_files_or_options_are_not_mistakes() -> None:
+    options = parse_train("--verbose --data wine.csv --seed -1 --out=run.d --ignore a --ignore b")
+    assert (options.data.data, options.training.seed, options.data.ignore) == ("wine.csv", -1, "a,b")
+
+
+@pytest.mark.parametrize(
+    ("alias", "strategy"), [("ddp", "allreduce"), ("local-sgd", "averaging"), ("fedavg", "averaging")]
+)
+def test_common_strategy_names_are_accepted(alias: str, strategy: str) -> None:
+    assert parse_train(f"--strategy {alias}").parallel.strategy == strategy
+
+
+def test_gloo_selects_the_torch_backend() -> None:
+    assert parse_train("--backend gloo").parallel.world == "torch"
+
+
+@pytest.mark.parametrize("command", ["--help", "train -h"])
+def test_short_help_mentions_torch_distributed_and_fits_80_columns(
+    capsys: pytest.CaptureFixture[str], command: str
+) -> None:
+    assert main(command.split()) == 0
+    text = capsys.readouterr().out
+    assert "torch.distributed" in text
+    assert max(map(len, text.splitlines())) <= 80
