@@ -1,4 +1,4 @@
-"""The workload of a resolved run: each rank's model, data and journal, its phases, and the results."""
+"""The workload that trains a run's model: per-rank setup, the training phases, and the final evaluation."""
 
 import math
 import time
@@ -51,7 +51,7 @@ from anabranch.utils.status import logger
 
 @dataclass(frozen=True)
 class ModelWorkload:
-    """The `Workload` that trains and evaluates the model of a run. Its attributes are those of the `Trainer`."""
+    """The `Workload` that trains and evaluates the model of a run. `Trainer` documents the attributes."""
 
     run: ResolvedRun
     backend: Backend
@@ -76,18 +76,18 @@ class ModelWorkload:
         train = partial(workload._train_rank, callbacks, run_phases)
         try:
             with run.numerics.in_force():
-                return with_data_servers(reaching(comm, run.numerics.device), run, workload._rows, train)
+                return with_data_servers(reaching(comm, run.numerics.device), run, workload._make_rows, train)
         except torch.OutOfMemoryError as error:
             raise AnabranchError(
-                f"the memory of {gpus.name(run.numerics.device)} is full: use a smaller {flag('batch_size')}, or fewer "
-                "workers on it."
+                f"Out of memory on {gpus.name(run.numerics.device)}. Use a smaller {flag('batch_size')}, or fewer "
+                "workers per GPU."
             ) from error
 
     def _train_rank(
         self, callbacks: Sequence[Callback], run_phases: RunPhases, comm: Communicator, prefetcher: Prefetcher | None
     ) -> Summary | None:
-        """Train, evaluate and write the results. Return the summary on the leading rank."""
-        began, run = time.monotonic(), self.run
+        """Train and evaluate the model, and write the results. Return the summary on the leader, and None elsewhere."""
+        start_time, run = time.monotonic(), self.run
         replica: ModelReplica = (
             Undivided(comm, run) if run.span == 1 else Divided(comm, run, self.folder.path if self.folder else None)
         )
@@ -99,13 +99,13 @@ class ModelWorkload:
             try:
                 run_phases(phases)
                 phases.share_state()
-            except PeerLost as lost:
-                raise replica.named_loss(lost) from lost
+            except PeerLost as error:
+                raise replica.named_loss(error) from error
         finally:
-            journal.close()  # the record shows what led to a failure, too
+            journal.close()  # flush the step log after a failure too, because it shows what led to the failure
         model = replica.whole(phases.model)
         network = None if phases.network is None else replica.whole(phases.network)
-        conclude = partial(conclude_run, run, self.folder, model, network, journal, began)
+        conclude = partial(conclude_run, run, self.folder, model, network, journal, start_time)
         summary = on_first(run, comm, journal.take_over, conclude)
         move_to_cpu(run, model, network)
         survivors = living(run, comm, run.serving)
@@ -140,22 +140,22 @@ class ModelWorkload:
             callbacks.append(TimeLimit(options.max_seconds / tasks))
         display = self.display.activate()
         display.verbose = options.verbose
-        return [*callbacks, display]  # last, to see whether another callback ends the task
+        return [*callbacks, display]  # the display is last, so that it sees whether another callback ends the task
 
-    def _rows(self, comm: Communicator) -> Rows:
+    def _make_rows(self, comm: Communicator) -> Rows:
         return self.backend.wrap_rows(examples(self.run), comm)
 
     def make_shard(self, phase: Phase[Any], comm: Communicator, prefetcher: Prefetcher | None) -> Shard:
         """Return this rank's shard of the training data, from which its task draws batches."""
         run = self.run
-        rows = placed(prefetched(self._rows(comm), prefetcher), run.numerics.device)
+        rows = placed(prefetched(self._make_rows(comm), prefetcher), run.numerics.device)
         if run.dataset.partitions:
             return Shard.own(rows, comm, run.dataset.partitions.sizes, phase.batch, run.seed, run.numerics.weights)
         return Shard.at(rows, comm, phase.servers, phase.batch, run.seed, run.numerics.weights)
 
 
 class ResolvedPhases(RankPhases):
-    """The phases of a resolved run, whose ranks may fail between them."""
+    """Base class for the training phases of a `ResolvedRun`. It excludes failed ranks before fine-tuning."""
 
     def __init__(self, run: ResolvedRun, team: Communicator) -> None:
         super().__init__(team, run.training, run.finetuning)
@@ -167,11 +167,11 @@ class ResolvedPhases(RankPhases):
 
 
 class ModelPhases(ResolvedPhases):
-    """One rank's model, and the training of each phase on it.
+    """One rank's model, with the methods that pretrain it and train it on labels.
 
     Attributes:
-        model: This rank's part of the run's model.
-        network: The part that is trained with labels: the model, the classifier made from a DBN, or None.
+        model: The run's model, or this rank's shard of it under model parallelism.
+        network: The module that is trained on labels: `model` itself, the classifier built from a DBN, or None.
     """
 
     def __init__(
@@ -193,11 +193,19 @@ class ModelPhases(ResolvedPhases):
         assert isinstance(self.model, DBN)
         run, options = self._run, self._run.config.training
         shard = replace(self._workload.make_shard(phase, comm, self._prefetcher), dtype=run.numerics.patterns)
-        watch = None
+        likelihood_monitor = None
         if options.likelihood_each:
-            watch = LikelihoodWatch(self.model, run.dataset, options.likelihood_each, options.epochs)
-        with self._journal.evaluating(watch, _paused_fraction(phase.plan.strategy, comm)):
-            pretrain(self.model, shard, phase.plan, comm, self._journal, self._workload.backend.wrap_objective, watch)
+            likelihood_monitor = LikelihoodWatch(self.model, run.dataset, options.likelihood_each, options.epochs)
+        with self._journal.evaluating(likelihood_monitor, _paused_fraction(phase.plan.strategy, comm)):
+            pretrain(
+                self.model,
+                shard,
+                phase.plan,
+                comm,
+                self._journal,
+                self._workload.backend.wrap_objective,
+                likelihood_monitor,
+            )
 
     def finish_pretraining(self) -> None:
         """Give all ranks the pretrained DBN, and build the classifier if the run has fine-tuning."""
@@ -205,7 +213,7 @@ class ModelPhases(ResolvedPhases):
             return
         assert isinstance(self.model, DBN)
         phase, team = self._run.training, self._replica.team
-        if phase.servers + phase.workers < team.size:  # the other ranks serve in fine-tuning, and begin there
+        if phase.servers + phase.workers < team.size:  # ranks that were idle so far need the weights for fine-tuning
             share_tensors(offstage(team), self.model.state_dict().values())
         self._replica.gather(self.model, self._journal)
         if self._run.finetuning:
@@ -215,8 +223,8 @@ class ModelPhases(ResolvedPhases):
         run, network, journal, dataset = self._run, self.network, self._journal, self._run.dataset
         assert network is not None
         evaluation = None
-        has_measures = self._evaluator.classifies or dataset.targets or run.parts.metrics
-        if has_measures and (self._workload.test_each_epoch or run.config.run.test_each_epoch):
+        has_metrics = self._evaluator.classifies or dataset.targets or run.parts.metrics
+        if has_metrics and (self._workload.test_each_epoch or run.config.run.test_each_epoch):
             evaluation = EpochEvaluation(self._evaluator, self._replica.whole(network))
         if phase.entry.parts is not None and isinstance(network, SplitNetwork) and comm.rank == network.comm.rank == 0:
             logger.info(_describe_layer_copies(run, network))
@@ -241,26 +249,26 @@ class ModelPhases(ResolvedPhases):
             journal.note_kept(kept_epoch)
 
     def _make_guessing_check(self, name: str, phase: Phase[Any]) -> AgainstGuessing | None:
-        """Return the check that a classifier beats guessing, if it is trained with the built-in loss."""
+        """Return a check that the classifier's loss beats guessing, or None if the check does not apply."""
         run = self._run
         # A rank's own partition of the training data may have only a few of the classes.
         labels = run.dataset.test.labels if run.dataset.partitions else run.dataset.train.labels
         if labels is None or len(labels) < TRIAL or run.parts.loss is not None or not self._evaluator.classifies:
             return None
         options = run.config.finetuning if name == FINE_TUNING else run.config.training
-        guessing = loss_of_guessing(labels, run.dataset.classes, run.config.model.outputs)
+        guessing_loss = loss_of_guessing(labels, run.dataset.classes, run.config.model.outputs)
         rate = PhaseOptions.of(options).learning_rate if phase.entry.ruled else None
-        return AgainstGuessing(guessing, rate, pretrained=name == FINE_TUNING)
+        return AgainstGuessing(guessing_loss, rate, pretrained=name == FINE_TUNING)
 
     def share_state(self) -> None:
-        """Give all ranks the workers' module state. That of a parameter server has seen no examples."""
+        """Copy the workers' module state, such as buffers, to all ranks. Parameter servers never update their own."""
         run, network, team = self._run, self.network, self._replica.team
         if network is None or (run.model.layered and next(self._replica.whole(network).buffers(), None) is None):
             return
-        last, survivors = run.finetuning or run.training, living(run, offstage(team), run.servers)
-        is_worker = survivors.rank >= serving(run, survivors, team, last.servers)
+        last_phase, survivors = run.finetuning or run.training, living(run, offstage(team), run.servers)
+        is_worker = survivors.rank >= serving(run, survivors, team, last_phase.servers)
         share_state(survivors, ModuleState(network, all_frozen=True), int(is_worker), pool=run.uneven_shards)
-        if last.servers:
+        if last_phase.servers:
             self._replica.gather(network, self._journal)
 
 
@@ -277,16 +285,16 @@ def _describe_layer_copies(run: ResolvedRun, network: SplitNetwork) -> str:
     layers = [math.prod(stage.held.shape) for stage in network.plan.stages[:-1]]
     size = memory(layers, -(-len(run.dataset.train) // run.workers), run.numerics.weights.itemsize)
     return (
-        f"copies of the layers between the parts ({' + '.join(map(str, layers))} units) take up to "
-        f"{memory_text(size)} of a rank"
+        f"ADMM's copies of the boundary activations ({' + '.join(map(str, layers))} units) use up to "
+        f"{memory_text(size)} per rank"
     )
 
 
 def _paused_fraction(strategy: Strategy, comm: Communicator) -> float:
     """Return the fraction of the workers that wait while rank 0 evaluates.
 
-    Synchronous workers all wait for it, and so do those of dedicated servers. With one-sided windows, the others
-    continue.
+    Synchronous workers all wait for rank 0, and so do workers with dedicated servers. With one-sided windows, the other
+    workers continue.
     """
     hosting = capabilities_of(strategy).hosting
     others_continue = isinstance(hosting, Hosting) and hosting.kind != "ranks" and virtual_time(comm) is None

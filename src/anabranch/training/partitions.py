@@ -1,6 +1,7 @@
-"""Data of which each rank brings a part: one numbering of classes, one scaling, and one test part for all.
+"""Partitioned datasets, of which each rank loads only its own partition.
 
-Training examples stay where they are. Those that are held out are copied to every rank.
+The ranks agree on one class numbering, one feature scaling and one test set. Training examples stay on their rank.
+Validation and test examples are copied to every rank.
 """
 
 from collections.abc import Sequence
@@ -25,116 +26,140 @@ from anabranch.strategies.catalogue import SELF_CONTAINED, is_self_contained
 from anabranch.utils.notices import notice
 from anabranch.utils.status import logger
 
-_UNEVEN = 1.25  # the largest part over the smallest, from where it is said
+_MAX_SIZE_RATIO = 1.25  # warn if the largest partition exceeds the smallest by more than this factor
 
 
 def check_partitioned(strategy: Strategy, span: int = 1) -> None:
-    """Refuse workers that would need the examples of others, or that have `span` ranks each."""
+    """Raise if the strategy needs other ranks' examples, or if each worker has several ranks (`span` > 1)."""
     if span > 1 or not is_self_contained(strategy):
         raise UsageError(
-            "partitioned needs ranks that all work in step, each on its own examples: use one of "
-            f"{', '.join(SELF_CONTAINED)}, without balance or split."
+            "partitioned=True requires a synchronous strategy in which each rank trains only on its own examples. "
+            f"Use one of {', '.join(SELF_CONTAINED)}, without balance or model_parallel."
         )
 
 
 def partition_sizes(comm: Communicator, examples: int) -> tuple[int, ...]:
-    """How many `examples` each rank has; the first one says what follows where they differ much. Collective."""
+    """Gather the number of training examples of every rank, and warn if they differ widely. Collective."""
     sizes = tuple(gather_all(comm, examples))
-    if max(sizes) > _UNEVEN * min(sizes) and comm.rank == 0:
+    if max(sizes) > _MAX_SIZE_RATIO * min(sizes) and comm.rank == 0:
         notice(
-            f"the ranks have {min(sizes):,} to {max(sizes):,} examples, but count alike, so that an example of the "
-            f"smallest part weighs {max(sizes) / min(sizes):.1f} times as much: make the parts equal to avoid that."
+            f"The ranks have {min(sizes):,} to {max(sizes):,} examples but are weighted equally, so an example in the "
+            f"smallest partition counts {max(sizes) / min(sizes):.1f} times as much as one in the largest. Use "
+            "partitions of equal size to avoid this."
         )
     return sizes
 
 
-def pooled(comm: Communicator, found: Division, scale: Scale) -> tuple[Division, Scaling]:
-    """See `anabranch.data.division.Pool`. Collective."""
-    train, test = found.train, found.test
+def pooled(comm: Communicator, splits: Division, scale: Scale) -> tuple[Division, Scaling]:
+    """Make this rank's data consistent with the other ranks' partitions, and fit one scaling to all. Collective.
+
+    The classes are renumbered, regression targets are standardized, and the test sets are merged. With `comm` bound,
+    this function is an `anabranch.data.division.Pool`.
+    """
+    train, test = splits.train, splits.test
     assert test is not None  # a test fraction was given
-    if found.encoding:
+    if splits.encoding:
         raise DataError(
-            "with partitioned each rank would encode words and gaps in its own way: make numbers of them first."
+            "partitioned=True does not support categorical or missing values, because each rank would encode them "
+            "differently. Convert them to numbers first."
         )
     traits = {
         "features": train.width,
-        "columns": found.columns,
-        "kind": "a data set of PyTorch" if isinstance(train, Asked) else found.kind,
-        "targets": "classes" if found.classes else None if train.labels is None else list(train.labels.shape[1:]),
+        "columns": splits.columns,
+        "kind": "a data set of PyTorch" if isinstance(train, Asked) else splits.kind,
+        "targets": "classes" if splits.classes else None if train.labels is None else list(train.labels.shape[1:]),
     }
-    everyone = gather_all(comm, traits)
+    all_traits = gather_all(comm, traits)
     for name in traits:
-        if (own := everyone[comm.rank][name]) != everyone[0][name]:
+        if (local_value := all_traits[comm.rank][name]) != all_traits[0][name]:
             raise DataError(
-                f"the parts differ in their {name}: {own}, but {everyone[0][name]} on rank 0; make them alike."
+                f"The partitions differ in their {name}: this rank has {local_value}, but rank 0 has "
+                f"{all_traits[0][name]}. Give all ranks data of the same format."
             )
-    if found.classes:
-        names = [np.array(one) for one in gather_all(comm, found.class_names)]
-        common = number(names, ["the labels"] * comm.size, found.name)
-        train, test = (replace(part, labels=common.parts[comm.rank][part.labels]) for part in (train, test))
-        found = replace(found, classes=len(common.names), class_names=common.names)
-    if found.targets and train.labels is not None:
-        amounts = replace(found, train=Examples(found.targets.undone(train.labels)))
-        found = found.with_targets(_scaling(comm, amounts, "standard"))
-        train, test = found.train, found.test or test
-    found = replace(found, train=train, test=_gathered(comm, test))
-    as_it_is = fit(scale, train, found.kind) if scale == "none" or (scale, found.kind) == ("auto", "given") else None
-    if all(gather_all(comm, bool(as_it_is and as_it_is.changes_nothing))) and as_it_is:
-        return found, as_it_is
-    return found, _scaling(comm, found, scale)
+    if splits.classes:
+        names = [np.array(rank_names) for rank_names in gather_all(comm, splits.class_names)]
+        encoded = number(names, ["the labels"] * comm.size, splits.name)
+        train, test = (replace(split, labels=encoded.parts[comm.rank][split.labels]) for split in (train, test))
+        splits = replace(splits, classes=len(encoded.names), class_names=encoded.names)
+    if splits.targets and train.labels is not None:
+        raw_targets = replace(splits, train=Examples(splits.targets.undone(train.labels)))
+        splits = splits.with_targets(_fit_global_scaling(comm, raw_targets, "standard"))
+        train, test = splits.train, splits.test or test
+    splits = replace(splits, train=train, test=_gather_held_out(comm, test))
+    local_scaling = (
+        fit(scale, train, splits.kind) if scale == "none" or (scale, splits.kind) == ("auto", "given") else None
+    )
+    if all(gather_all(comm, bool(local_scaling and local_scaling.changes_nothing))) and local_scaling:
+        return splits, local_scaling
+    return splits, _fit_global_scaling(comm, splits, scale)
 
 
-def _scaling(comm: Communicator, found: Division, scale: Scale) -> Scaling:
-    """Fitted to a few rows that have the range, or the mean and variance, of all parts."""
-    train, own = found.train, ranges(found.train)
-    extremes = concatenated(comm, torch.stack([own.low, own.high]).to(train.features.dtype))
+def _fit_global_scaling(comm: Communicator, splits: Division, scale: Scale) -> Scaling:
+    """Fit one feature scaling to all partitions. Collective.
+
+    The scaling is fitted to a few synthetic rows that have the range, or the mean and variance, of the combined data.
+    """
+    train, local_ranges = splits.train, ranges(splits.train)
+    extremes = concatenated(comm, torch.stack([local_ranges.low, local_ranges.high]).to(train.features.dtype))
     if scale != "standard":
-        return fit(scale, Examples(extremes), found.kind)
-    count, origin = sum(gather_all(comm, len(train))), extremes[0].double()  # from which constant columns stay exact
+        return fit(scale, Examples(extremes), splits.kind)
+    # Measuring from an actual data value keeps the mean of a constant column exact.
+    count, origin = sum(gather_all(comm, len(train))), extremes[0].double()
 
-    def moment(centre: torch.Tensor, power: int) -> torch.Tensor:
-        comm.allreduce(total := torch.stack([(x.double() - centre).pow(power).sum(0) for x in stored(train)]).sum(0))
+    def moment(center: torch.Tensor, power: int) -> torch.Tensor:
+        comm.allreduce(total := torch.stack([(x.double() - center).pow(power).sum(0) for x in stored(train)]).sum(0))
         return total.div_(count)
 
     mean = origin + moment(origin, 1)
     deviation = moment(mean, 2).sqrt()
-    scaling = fit(scale, Examples(torch.stack([mean - deviation, mean + deviation])), found.kind)
-    span = float(extremes.min()), float(extremes.max())
-    return replace(scaling, span=span, says="scaled to mean 0 and variance 1, feature by feature")
+    scaling = fit(scale, Examples(torch.stack([mean - deviation, mean + deviation])), splits.kind)
+    value_range = float(extremes.min()), float(extremes.max())
+    return replace(scaling, span=value_range, says="scaled to mean 0 and variance 1 per feature")
 
 
-def _gathered(comm: Communicator, held: Examples) -> Examples:
-    """The examples that all ranks hold out; once, where all have the same."""
-    if len(set(gather_all(comm, sketch(held, held, 0).as_json()))) == 1:
-        return held
-    if any(gather_all(comm, isinstance(held, Asked))):
+def _gather_held_out(comm: Communicator, held_out: Examples) -> Examples:
+    """Concatenate the held-out examples of all ranks, unless they are identical or lazily loaded. Collective."""
+    if len(set(gather_all(comm, sketch(held_out, held_out, 0).as_json()))) == 1:
+        return held_out
+    if any(gather_all(comm, isinstance(held_out, Asked))):
         if comm.rank == 0:
-            notice("results are measured on rank 0's held-out examples alone: give all ranks the same test data.")
-        return held
-    own = held.subset(torch.arange(len(held)))
-    labels = None if own.labels is None else concatenated(comm, own.labels)
-    return replace(own, features=concatenated(comm, own.features), labels=labels, origin=None)
+            notice(
+                "The ranks have different held-out data, and only rank 0's examples are evaluated. Give all ranks the "
+                "same test data."
+            )
+        return held_out
+    local_examples = held_out.subset(torch.arange(len(held_out)))
+    labels = None if local_examples.labels is None else concatenated(comm, local_examples.labels)
+    return replace(local_examples, features=concatenated(comm, local_examples.features), labels=labels, origin=None)
 
 
 def as_partition(dataset: Dataset, comm: Communicator) -> Dataset:
-    """`dataset`, which was `pooled`, with what all ranks must know of the whole. Collective."""
+    """Return this rank's `dataset` with the sizes, statistics and fingerprint of all partitions. Collective.
+
+    The validation sets are merged too. The data must have gone through `pool_partitions`.
+    """
     train, sizes = dataset.train, partition_sizes(comm, len(dataset.train))
-    logger.info(f"with the other ranks' parts there are {sum(sizes):,} training examples")
-    sketches = [
-        Sketch.from_json(one) for one in gather_all(comm, sketch(train, dataset.test, dataset.classes).as_json())
+    logger.info(f"{sum(sizes):,} training examples in the partitions of all ranks")
+    fingerprints = [
+        Sketch.from_json(entry) for entry in gather_all(comm, sketch(train, dataset.test, dataset.classes).as_json())
     ]
-    whole = replace(sketches[0], examples=sum(sizes), values=tuple(row for one in sketches for row in one.values))
+    combined = replace(
+        fingerprints[0], examples=sum(sizes), values=tuple(row for entry in fingerprints for row in entry.values)
+    )
     offset, variance = (mean_over(comm, measure(train), sizes) for measure in (offset_of, variance_of))
-    validation = None if dataset.validation is None else _gathered(comm, dataset.validation)
-    return replace(dataset, validation=validation, partitions=Partitions(sizes, offset, variance, whole))
+    validation = None if dataset.validation is None else _gather_held_out(comm, dataset.validation)
+    return replace(dataset, validation=validation, partitions=Partitions(sizes, offset, variance, combined))
 
 
 def mean_over(comm: Communicator, value: float, sizes: Sequence[int]) -> float:
-    """Of all ranks' `value`, by their examples. Collective."""
+    """Return the mean of `value` over all ranks, weighted by their partition `sizes`. Collective."""
     return float(np.average(gather_all(comm, value), weights=sizes))
 
 
 def check_uncarried(workers: int, comm: Communicator) -> None:
-    """Refuse more workers than there are processes, each of which brings one part."""
+    """Raise if there are more workers than processes, because each process loads exactly one partition."""
     if workers > comm.size:
-        raise UsageError(f"with partitioned=True each of the {comm.size} processes is one worker: leave workers out.")
+        raise UsageError(
+            f"With partitioned=True, each of the {comm.size} processes is one worker, but got workers={workers}. "
+            "Remove the workers argument."
+        )

@@ -1,4 +1,4 @@
-"""From settled options to the phases of a run: how many workers train, on which minibatches, and by what strategy."""
+"""Planning of a run's training phases from its resolved options: strategy, batch size and number of workers."""
 
 from collections.abc import Callable
 from dataclasses import dataclass, replace
@@ -17,30 +17,30 @@ from anabranch.training.config.schema import Config
 from anabranch.training.pretrain import Pretraining
 from anabranch.training.supervise import Supervision
 
-FINE_TUNING, TRAINING = "fine-tuning", "training"  # names of tasks
+FINE_TUNING, TRAINING = "fine-tuning", "training"  # task names, which are stored in checkpoints and summaries
 
-_LAYERS = int.from_bytes(b"layers")
+_LAYER_SEED_TAG = int.from_bytes(b"layers")
 Plan = TypeVar("Plan", Pretraining, Supervision)
 C = TypeVar("C", bound=Communicator)
 
 
 def taking_part(comm: C, workers: int, servers: int) -> C | None:
-    """Those ranks of `comm` that serve and work in a phase: the first ones. None for the others. Collective."""
+    """Return a communicator of the first `servers + workers` ranks of `comm`, or None on other ranks. Collective."""
     count = min(servers + workers, comm.size)
     return comm if count == comm.size else cast(C | None, comm.split(0 if comm.rank < count else None))
 
 
 @dataclass(frozen=True)
 class Phase(Generic[Plan]):
-    """A part of a run.
+    """One training phase of a run: pretraining, supervised training or fine-tuning.
 
     Attributes:
-        plan: how the layers of a DBN, or a network, are trained.
-        batch: examples of an update, on each worker; at most.
-        workers: how many take part.
-        servers: ranks that serve them; they come first.
-        entry: the capabilities of the strategy.
-        make: another strategy object like the plan's.
+        plan: Settings for pretraining the layers of a DBN, or for supervised training of a network.
+        batch: Maximum number of examples per update on each worker, including gradient accumulation.
+        workers: Number of workers in this phase.
+        servers: Number of parameter servers. Their ranks come before the workers' ranks.
+        entry: Capabilities of the strategy.
+        make: Factory that creates another instance of the plan's strategy.
     """
 
     plan: Plan
@@ -51,15 +51,15 @@ class Phase(Generic[Plan]):
     make: Callable[[], Strategy]
 
     def own(self) -> "Phase[Plan]":
-        """As one rank has it, with a strategy object of its own: one of a user's class may keep something in itself."""
+        """Return a copy of the phase with a new strategy instance for one rank. User strategies may be stateful."""
         return replace(self, plan=replace(self.plan, strategy=self.make()))
 
 
-def pretraining(config: Config, given: UserStrategy | None = None) -> Phase[Pretraining]:
-    """Plan the training of a DBN's layers, as RBMs or denoising autoencoders. `given` is as in `strategy_factory`."""
+def pretraining(config: Config, user_strategy: UserStrategy | None = None) -> Phase[Pretraining]:
+    """Plan the layer-wise pretraining of a DBN's layers, as RBMs or denoising autoencoders."""
     options, phase = config.training, PhaseOptions.of(config.training)
     name = config.parallel.strategy
-    make = strategy_factory(config, name, phase.rule, given)
+    make = strategy_factory(config, name, phase.rule, user_strategy)
     plan = Pretraining(
         strategy=make(),
         stopping=phase.stopping,
@@ -67,7 +67,7 @@ def pretraining(config: Config, given: UserStrategy | None = None) -> Phase[Pret
         chains=phase.batch if options.persistent else 0,
         weight_cost=options.weight_cost,
         precision=options.precision,
-        seed=derive_seed(options.seed, _LAYERS),
+        seed=derive_seed(options.seed, _LAYER_SEED_TAG),
         accumulate=phase.accumulate,
         draw=Draw.parse(options.draw),
         corruption=options.corruption if options.pretraining == "denoising" else None,
@@ -77,40 +77,49 @@ def pretraining(config: Config, given: UserStrategy | None = None) -> Phase[Pret
         keep_best=options.keep == "best",
     )
     workers = config.parallel.workers
-    return Phase(plan, phase.batch * phase.accumulate, workers, _servers(config, name), config.capabilities(name), make)
+    return Phase(
+        plan, phase.batch * phase.accumulate, workers, _count_servers(config, name), config.capabilities(name), make
+    )
 
 
-def training(config: Config, given: UserStrategy | None = None) -> Phase[Supervision]:
-    """Plan the training of a model other than a DBN, by back-propagation. `given` is as in `strategy_factory`."""
+def training(config: Config, user_strategy: UserStrategy | None = None) -> Phase[Supervision]:
+    """Plan the supervised training of a model other than a DBN, by back-propagation."""
     options, parallel = PhaseOptions.of(config.training), config.parallel
-    return _supervised(config, options, parallel.strategy, parallel.workers, given, config.training.penalty)
+    return _plan_supervised(
+        config, options, parallel.strategy, parallel.workers, user_strategy, config.training.penalty
+    )
 
 
 def evaluation_batch_size(config: Config, examples: int | None = None) -> int | None:
-    """Return the most examples in a forward pass of a user's module, or None for a built-in model.
+    """Return the maximum batch size for evaluating a user's module, or None for a built-in model.
 
     The memory that such a module needs is unknown, but a training batch is known to fit. `examples` is the size of the
-    training set, which may make the batches smaller than the option says.
+    training set. Dividing it evenly among workers and steps can make the batches smaller than `batch_size`.
     """
     size = config.training.batch_size
     if config.model.description.layered or size is None:
         return None
     if examples is not None:
-        shard = -(-examples // config.parallel.workers)
-        size = -(-shard // -(-shard // size))
+        shard_size = -(-examples // config.parallel.workers)
+        size = -(-shard_size // -(-shard_size // size))
     return min(size, CHUNK)
 
 
-def finetuning(config: Config, given: UserStrategy | None = None) -> Phase[Supervision]:
-    """Plan the fine-tuning of a pretrained DBN as a classifier. `given` is as in `strategy_factory`."""
+def finetuning(config: Config, user_strategy: UserStrategy | None = None) -> Phase[Supervision]:
+    """Plan the fine-tuning of a pretrained DBN as a classifier."""
     options = PhaseOptions.of(config.finetuning)
-    return _supervised(config, options, config.finetuning_strategy, config.finetuning_workers, given)
+    return _plan_supervised(config, options, config.finetuning_strategy, config.finetuning_workers, user_strategy)
 
 
-def _supervised(
-    config: Config, phase: PhaseOptions, name: str, workers: int, given: UserStrategy | None, penalty: float = 0.0
+def _plan_supervised(
+    config: Config,
+    phase: PhaseOptions,
+    name: str,
+    workers: int,
+    user_strategy: UserStrategy | None,
+    penalty: float = 0.0,
 ) -> Phase[Supervision]:
-    make = strategy_factory(config, name, phase.rule, given)
+    make = strategy_factory(config, name, phase.rule, user_strategy)
     plan = Supervision(
         strategy=make(),
         stopping=phase.stopping,
@@ -123,18 +132,26 @@ def _supervised(
         accumulate=phase.accumulate,
         max_batch=evaluation_batch_size(config),
     )
-    return Phase(plan, phase.batch * phase.accumulate, workers, _servers(config, name), config.capabilities(name), make)
-
-
-def strategy_factory(config: Config, name: str, rule: Rule, given: UserStrategy | None) -> Callable[[], Strategy]:
-    """Return a function that creates the run's strategy `name`.
-
-    `given` is the object or class that `config.user_strategy` describes, if there is one.
-    """
-    return partial(
-        make_strategy, name, rule, config.strategy_options(name), given if config.is_user_strategy(name) else None
+    return Phase(
+        plan, phase.batch * phase.accumulate, workers, _count_servers(config, name), config.capabilities(name), make
     )
 
 
-def _servers(config: Config, name: str) -> int:
+def strategy_factory(
+    config: Config, name: str, rule: Rule, user_strategy: UserStrategy | None
+) -> Callable[[], Strategy]:
+    """Return a function that creates an instance of the strategy called `name`, with the options in `config`.
+
+    `user_strategy` is the object or class that `config.user_strategy` describes, if there is one.
+    """
+    return partial(
+        make_strategy,
+        name,
+        rule,
+        config.strategy_options(name),
+        user_strategy if config.is_user_strategy(name) else None,
+    )
+
+
+def _count_servers(config: Config, name: str) -> int:
     return config.layout.servers if config.capabilities(name).hosted else 0

@@ -1,14 +1,14 @@
-"""Greedy layer-wise pretraining: a deep belief network is a loop of strategy runs over its layers.
+"""Greedy layer-wise pretraining of a deep belief network (DBN), with one run of the strategy per layer.
 
-Hinton, Osindero & Teh 2006; parallel as in De Filippo De Grazia, Stoianov & Zorzi 2012, Table 1. Steps (1*) to (7) are
-the strategy's. Here are
+The method is from Hinton, Osindero & Teh 2006, parallelized as in De Filippo De Grazia, Stoianov & Zorzi 2012, Table 1.
+The strategy performs steps (1*) to (7) of that table. This module performs the remaining steps:
 
     (8)  out_j of rank j's layer          `propagate`
     (9*) D = ∪ out_j; next layer          the outputs become the next layer's data
 
-Deviation: the paper's master gathers the outputs and splits them anew; ours stay on the rank that computed them.
+Deviation: the paper's master gathers the outputs and splits them again. Here they stay on the rank that computed them.
 
-The outputs are probabilities, or binary states (Ma 2014, Algorithm 2), which are drawn once and not for every step.
+The outputs are probabilities or binary states (Ma 2014, Algorithm 2). States are sampled once, not at every step.
 """
 
 import math
@@ -49,22 +49,24 @@ from anabranch.training.placed import placed
 from anabranch.types import Batch
 from anabranch.utils.status import logger
 
-_ROUGHLY = {"steps": 1000, "most_exact": 20, "checked": False}
+_QUICK_ESTIMATE_OPTIONS = {"steps": 1000, "most_exact": 20, "checked": False}
 
 
 class LikelihoodWatch(Callback):
-    """A callback that estimates the log-likelihood after a layer's first and last epoch, and every `each` epochs."""
+    """A callback that estimates a DBN's log-likelihood after a layer's first and last epoch and every `each` epochs."""
 
     def __init__(self, dbn: DBN, dataset: Dataset, each: int, epochs: int) -> None:
-        self._dbn, self._dataset, self._each, self._epochs = dbn, dataset, each, epochs
-        self._layers = 1
+        self._dbn, self._dataset, self._interval, self._epochs = dbn, dataset, each, epochs
+        self._n_layers = 1
 
     def begin(self, number: int, restored: TaskState | None, *, leads: bool) -> Measure | None:
-        """Layer `number` is trained now. If there is a validation part, its error, which the rank that `leads` finds.
+        """Start monitoring layer `number` (from 0), and return a function that computes its validation error.
 
-        Between two estimates that error stays as it was, so that no other epoch is the best.
+        The error is the negative log-likelihood, and only the leader computes it. Between two estimates the previous
+        value is repeated, so that an epoch without an estimate is never the best. Without a validation set, the result
+        is None.
         """
-        self._layers, validation = number + 1, self._dataset.validation
+        self._n_layers, validation = number + 1, self._dataset.validation
         if validation is None:
             return None
         errors = list(restored.errors) if restored else []
@@ -72,49 +74,53 @@ class LikelihoodWatch(Callback):
         def measure() -> tuple[float, int]:
             if not leads:
                 return 0.0, 0
-            errors.append(-self._of(validation) if self._due(len(errors) + 1) else errors[-1])
+            errors.append(-self._estimate_log_likelihood(validation) if self._is_due(len(errors) + 1) else errors[-1])
             return errors[-1], 1
 
         return measure
 
     def evaluate(self, epoch: Epoch) -> Epoch:
-        value = self._of(self._dataset.test) if epoch.last or self._due(epoch.number) else math.nan
+        value = (
+            self._estimate_log_likelihood(self._dataset.test) if epoch.last or self._is_due(epoch.number) else math.nan
+        )
         if math.isnan(value):
             return epoch
         logger.info(f"{epoch.task}: epoch {epoch.number}, log-likelihood {value:.2f}")
         return replace(epoch, log_likelihood=value)
 
-    def _due(self, epoch: int) -> bool:
-        return epoch in (1, self._epochs) or epoch % self._each == 0
+    def _is_due(self, epoch: int) -> bool:
+        return epoch in (1, self._epochs) or epoch % self._interval == 0
 
-    def _of(self, examples: Examples) -> float:
-        found = likelihood(DBN.of(self._dbn.layers[: self._layers]), {"": examples}, **_ROUGHLY)["log_likelihood"]
-        return math.nan if found is None else float(found)
+    def _estimate_log_likelihood(self, examples: Examples) -> float:
+        estimate = likelihood(DBN.of(self._dbn.layers[: self._n_layers]), {"": examples}, **_QUICK_ESTIMATE_OPTIONS)[
+            "log_likelihood"
+        ]
+        return math.nan if estimate is None else float(estimate)
 
 
-CHUNK = 4096  # rows of one matrix product when a whole shard is propagated
-_OUTPUTS = int.from_bytes(b"outputs")
+CHUNK = 4096  # rows per matmul when a whole shard is propagated through a layer
+_OUTPUT_SEED_TAG = int.from_bytes(b"outputs")
 
 
 @dataclass(frozen=True)
 class Pretraining:
-    """How each layer is trained.
+    """Settings for pretraining each layer of a DBN.
 
     Attributes:
-        strategy: of every layer.
-        stopping: of every layer.
-        k: Gibbs steps of contrastive divergence.
-        chains: persistent chains per rank; 0 for plain contrastive divergence.
+        strategy: Training strategy for every layer.
+        stopping: Stopping criterion for every layer.
+        k: Number of Gibbs steps of contrastive divergence.
+        chains: Number of persistent chains per rank, or 0 for plain contrastive divergence.
         weight_cost: L2 penalty on the weights.
-        precision: of the arithmetic.
-        seed: of the noise.
-        accumulate: minibatches of an update.
-        draw: which units are binary where they may as well be probabilities.
-        corruption: of denoising autoencoders, which take the place of RBMs; None: contrastive divergence.
-        centred: as of `MaximumLikelihood`.
-        temperatures: likewise.
-        biased: whether visible biases begin at the data's means.
-        keep_best: whether a layer keeps the weights of its epoch with the lowest error.
+        precision: Floating-point precision of the computation.
+        seed: Seed for sampling and input corruption.
+        accumulate: Number of minibatches accumulated per update.
+        draw: Which units are sampled as binary states instead of being used as probabilities.
+        corruption: Corruption level for training the layers as denoising autoencoders. None trains them as RBMs.
+        centred: Whether to use the centered gradient (see `MaximumLikelihood`).
+        temperatures: Number of temperatures for parallel tempering (see `MaximumLikelihood`).
+        biased: Whether to initialize the visible biases from the feature means.
+        keep_best: Whether each layer keeps the weights of its epoch with the lowest error.
     """
 
     strategy: Strategy
@@ -139,7 +145,7 @@ class Pretraining:
 
     @property
     def quantity(self) -> str:
-        """What a layer's loss is called."""
+        """The name of the pretraining loss in logs and summaries."""
         return "reconstruction error" if self.corruption is None else "reconstruction loss"
 
 
@@ -149,16 +155,14 @@ def pretrain(
     plan: Pretraining,
     comm: Communicator,
     journal: Journal,
-    staged: Staged = as_it_is,
-    watch: LikelihoodWatch | None = None,
+    wrap_objective: Staged = as_it_is,
+    likelihood_monitor: LikelihoodWatch | None = None,
 ) -> None:
-    """Train the RBMs of `dbn` in place, lowest first. Every rank calls it with its own shard and an equal `dbn`.
+    """Train the RBMs of `dbn` in place, from the lowest layer up.
 
-    What is trained is `staged` of each layer's objective. A `watch` that has a validation part decides when each ends.
-
-    Raises:
-        DivergedError: a layer's loss or weights are no longer finite.
-        Interrupted: a signal came; a checkpoint was written.
+    Every rank calls this function with its own shard and an identical `dbn`. `wrap_objective` is applied to each
+    layer's objective before training. If `likelihood_monitor` has a validation set, the stopping criterion uses the
+    validation log-likelihood.
     """
     rows = shard.members
     for number, rbm in enumerate(dbn.layers):
@@ -166,10 +170,10 @@ def pretrain(
         if not journal.is_finished(name):
             restored = journal.restored(name)
             if plan.biased and restored is None:
-                start_at(rbm, _mean(shard.whole or shard.source).to(rbm.weight), centred=plan.centred)
-            measure = watch.begin(number, restored, leads=comm.rank == 0) if watch else None
+                start_at(rbm, _estimate_feature_means(shard.whole or shard.source).to(rbm.weight), centred=plan.centred)
+            measure = likelihood_monitor.begin(number, restored, leads=comm.rank == 0) if likelihood_monitor else None
             task = Task(
-                staged(_objective(rbm, plan), name, comm),
+                wrap_objective(_build_objective(rbm, plan), name, comm),
                 shard,
                 plan.stopping,
                 seed=layer_seed(plan, number, shard.rank),
@@ -184,54 +188,55 @@ def pretrain(
             if plan.keep_best:
                 task.restore_best(comm)
         if number + 1 < len(dbn.layers):
-            seed = derive_seed(plan.seed, number, _OUTPUTS) if plan.draw.outputs else None
+            seed = derive_seed(plan.seed, number, _OUTPUT_SEED_TAG) if plan.draw.outputs else None
             shard = propagate(shard, rbm, rows, seed)  # (8), (9*)
 
 
-def _mean(rows: Rows) -> Tensor:
-    """Of some thousand, spread evenly: the same on every rank, without a message."""
+def _estimate_feature_means(rows: Rows) -> Tensor:
+    """Estimate the feature means from up to `CHUNK` evenly spaced rows. All ranks agree without communicating."""
     return rows.take(torch.arange(0, len(rows), -(-len(rows) // CHUNK)), torch.float32).x.mean(0)
 
 
 def layer_seed(plan: Pretraining, number: int, rank: int) -> int:
-    """The seed of a rank's noise in layer `number` (from 0)."""
+    """Return the RNG seed that `rank` uses to pretrain layer `number` (from 0)."""
     return derive_seed(plan.seed, number, rank)
 
 
 def layer_name(number: int, rbm: RBM) -> str:
-    """What layer `number` (from 0) is called in messages and records."""
+    """Return the task name of layer `number` (from 0), such as "layer 1 (64-30)"."""
     return f"layer {number + 1} ({rbm.visible}-{rbm.hidden})"
 
 
 def propagate(shard: Shard, rbm: RBM, rows: Tensor | None = None, seed: int | None = None) -> Shard:
-    """The hidden activities of this rank's examples, as the next layer's shard.
+    """Return the hidden activations of this rank's examples as the training shard of the next layer.
 
-    They are kept in memory where the examples are, and computed batch by batch where those are mapped from a file, or
-    are others in every epoch: then so are the activities.
+    The activations of in-memory examples are computed once and stored. If the examples are memory-mapped or change in
+    every epoch, the activations are computed batch by batch instead.
 
     Args:
-        shard: the examples, or what the RBMs below make of them.
-        rbm: trained.
-        rows: [n], the numbers of the shard's examples in the data; its members unless given.
-        seed: of binary states; None: the activities are probabilities, as in Hinton & Salakhutdinov 2006.
+        shard: Inputs of `rbm`: the examples, or the activations of the layer below.
+        rbm: The trained layer.
+        rows: Indices [n] of the shard's examples in the dataset. Default: `shard.members`.
+        seed: Seed for sampling binary states. With None the activations are probabilities, as in Hinton &
+            Salakhutdinov 2006.
     """
-    whole = Hidden(shard.whole or shard.source, rbm, seed)
+    all_activations = Hidden(shard.whole or shard.source, rbm, seed)
     if isinstance(shard.source, Renewed) or (isinstance(shard.source, Examples) and shard.source.mapped):
-        return replace(shard, source=Hidden(shard.source, rbm, seed), whole=whole if shard.whole else None)
+        return replace(shard, source=Hidden(shard.source, rbm, seed), whole=all_activations if shard.whole else None)
     out = torch.empty(len(shard), rbm.hidden, dtype=shard.dtype)
-    numbers = shard.members if rows is None else rows
+    row_indices = shard.members if rows is None else rows
     for number, batch in enumerate(shard.in_order(CHUNK, rbm.weight.dtype)):
-        part = slice(number * CHUNK, (number + 1) * CHUNK)
-        out[part] = whole.activities(batch.x, numbers[part])
+        chunk_rows = slice(number * CHUNK, (number + 1) * CHUNK)
+        out[chunk_rows] = all_activations.activities(batch.x, row_indices[chunk_rows])
     source = placed(Examples(out), rbm.weight.device)
-    return replace(shard, source=source, members=torch.arange(len(shard)), whole=whole)
+    return replace(shard, source=source, members=torch.arange(len(shard)), whole=all_activations)
 
 
 @dataclass(frozen=True)
 class Hidden:
-    """Rows of hidden activities, computed when they are read: for data larger than memory.
+    """An RBM's hidden activations for the rows of `source`, computed on access so that data can exceed memory.
 
-    With a `seed` they are binary states, the same whenever a row is read.
+    With a `seed`, the activations are sampled binary states, and a row gives the same states every time it is read.
     """
 
     source: Rows
@@ -243,44 +248,44 @@ class Hidden:
 
     @property
     def in_turn(self) -> bool:
-        """No: of a stream no layer is pretrained."""
+        """Always False, because pretraining does not support streaming datasets."""
         return False
 
     def in_epoch(self, epoch: int) -> "Hidden":
-        """Those of the examples as they are in `epoch`."""
+        """Return the hidden activations of the source's rows for `epoch`, which can differ between epochs."""
         return replace(self, source=rows_in(epoch, self.source))
 
     def take(self, index: Tensor, dtype: torch.dtype) -> Batch:
-        """The hidden activities of the examples at `index` [batch]."""
-        return self._up(self.source.take(index, self.rbm.weight.dtype), index, dtype)
+        """Return the hidden activations of the examples at `index` [batch]."""
+        return self._propagate_batch(self.source.take(index, self.rbm.weight.dtype), index, dtype)
 
     def take_each(self, indices: Sequence[Tensor], dtype: torch.dtype) -> Iterator[Batch]:
-        """As `take`, where all `indices` are known: the examples may be made ahead, but the activities are not."""
+        """Return a batch of activations for each tensor in `indices`. Only the source examples may be prefetched."""
         batches = taken_each(self.source, indices, self.rbm.weight.dtype)
-        return (self._up(batch, index, dtype) for index, batch in zip(indices, batches, strict=True))
+        return (self._propagate_batch(batch, index, dtype) for index, batch in zip(indices, batches, strict=True))
 
     def chunks(self, size: int, dtype: torch.dtype) -> Iterator[Batch]:
-        """All of them, in order."""
-        at = 0
+        """Iterate over the activations of all examples in order, in batches of at most `size`."""
+        start = 0
         for batch in self.source.chunks(size, self.rbm.weight.dtype):
-            yield self._up(batch, torch.arange(at, at + len(batch)), dtype)
-            at += len(batch)
+            yield self._propagate_batch(batch, torch.arange(start, start + len(batch)), dtype)
+            start += len(batch)
 
-    def activities(self, below: Tensor, index: Tensor) -> Tensor:
-        """Those that `below` [batch, visible] gives the rows at `index` [batch]."""
-        probability: Tensor = self.rbm(below)
+    def activities(self, inputs: Tensor, index: Tensor) -> Tensor:
+        """Compute the hidden activations for `inputs` [batch, visible]. The row indices `index` seed the sampling."""
+        probability: Tensor = self.rbm(inputs)
         return probability if self.seed is None else numbered_states(probability, index, self.seed)
 
-    def _up(self, batch: Batch, index: Tensor, dtype: torch.dtype) -> Batch:
+    def _propagate_batch(self, batch: Batch, index: Tensor, dtype: torch.dtype) -> Batch:
         return Batch(self.activities(batch.x, index).to(dtype), batch.y)
 
 
-def _objective(rbm: RBM, plan: Pretraining) -> Objective:
-    objective = _of_minibatch(rbm, plan)
+def _build_objective(rbm: RBM, plan: Pretraining) -> Objective:
+    objective = _build_minibatch_objective(rbm, plan)
     return Accumulated(objective, plan.accumulate) if plan.accumulate > 1 else objective
 
 
-def _of_minibatch(rbm: RBM, plan: Pretraining) -> Objective:
+def _build_minibatch_objective(rbm: RBM, plan: Pretraining) -> Objective:
     if plan.corruption is not None:
         return denoising(rbm, corruption=plan.corruption, weight_cost=plan.weight_cost, precision=plan.precision)
     return contrastive_divergence(

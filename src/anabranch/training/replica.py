@@ -1,10 +1,11 @@
-"""What a replica is: one rank that has all of the network, or several, each with a part of it.
+"""Model replicas: a complete model on one rank, or a model sharded across several ranks by model parallelism.
 
-The strategy runs over a team: those ranks, one of each replica, that have the same part. So it knows of no cut.
+The strategy runs within a data-parallel group (`team`), which consists of the ranks that hold the same shard in each
+replica. The strategy therefore does not need to know how the model is sharded.
 
-    --workers 3 --split 2      replica 0   replica 1   replica 2
-        first parts                0           2           4         a team
-        second parts               1           3           5         a team
+    --workers 3 --model-parallel 2    replica 0   replica 1   replica 2
+        ranks with shard 0                0           2           4        one data-parallel group
+        ranks with shard 1                1           3           5        another data-parallel group
 """
 
 from collections.abc import Iterable, Sequence
@@ -35,384 +36,398 @@ from anabranch.training.pretrain import layer_name
 from anabranch.training.run import NO_OBJECTS, ResolvedRun
 from anabranch.utils.tensorfile import mapped
 
-# The journal of a rank that has a part of a replica: its ranks decide together, and what they save is whole.
-
-
-_OWN = "part-{}."
-"""Before the name of what other ranks than the first one of a replica keep for themselves."""
+_RANK_PREFIX = "part-{}."
+"""Prefix that marks a checkpoint tensor as the local state of one rank of a replica, other than its first rank."""
 
 
 class CheckpointPart(Protocol):
-    """A module whose parameters are a part of a whole one's."""
+    """A module that holds one rank's shard of a model's parameters."""
 
     pieces: Pieces
     comm: Communicator
 
 
 class ReplicaJournal(RunJournal):
-    """As `RunJournal`, on every rank of every replica.
+    """The logger and checkpoint manager of a rank that holds one shard of a model-parallel replica.
+
+    The ranks of a replica decide together when to stop and when to save. Checkpoints contain the full model.
 
     Attributes:
-        parts: of the task so named this rank's part, and the whole, which the very first rank keeps up to date.
+        parts: This rank's model shard and the full model, by task name. Only the leader updates the full model.
     """
 
     def __init__(
-        self, replica: Communicator, team: Communicator, room: Path | None, *args: Any, **options: Any
+        self, replica: Communicator, team: Communicator, folder: Path | None, *args: Any, **options: Any
     ) -> None:
         super().__init__(*args, **options)
         self.parts: dict[str, tuple[CheckpointPart, nn.Module]] = {}
-        self._replica, self._first = offstage(replica), team.rank == 0
-        self._room = partial(mapped, folder=room)
+        self._replica, self._in_first_replica = offstage(replica), team.rank == 0
+        self._allocate_full = partial(mapped, folder=folder)
 
     def restored(self, task: str) -> TaskState | None:
-        """This rank's part of it."""
+        """Return this rank's shard of the checkpointed state of `task`, or None if there is no such state."""
         state = super().restored(task)
         if state is None:
             return None
-        part, own = self.parts[task][0], _OWN.format(self._replica.rank)
+        shard, prefix = self.parts[task][0], _RANK_PREFIX.format(self._replica.rank)
         shared = {name: tensor for name, tensor in state.tensors.items() if not name.startswith("part-")}
-        kept = {name.removeprefix(own): t for name, t in state.tensors.items() if name.startswith(own)}
-        return replace(state, tensors={name: self._cut(part, tensor) for name, tensor in shared.items()} | kept)
+        local_state = {name.removeprefix(prefix): t for name, t in state.tensors.items() if name.startswith(prefix)}
+        return replace(
+            state, tensors={name: self._shard_tensor(shard, tensor) for name, tensor in shared.items()} | local_state
+        )
 
     def on_epoch(self, report: EpochReport) -> bool:
-        """As `RunJournal.on_epoch`, of the whole."""
+        """Report a finished epoch, with the full model gathered for evaluation. Return whether to stop training."""
         if self.judges():
             self.collect(report.task)
         network = self.parts[report.task][1]
-        trained = [p.requires_grad for p in network.parameters()]
-        ends = super().on_epoch(report)
-        if trained != [p.requires_grad for p in network.parameters()]:
+        trainable = [p.requires_grad for p in network.parameters()]
+        should_stop = super().on_epoch(report)
+        if trainable != [p.requires_grad for p in network.parameters()]:
             raise UsageError(
-                "a callback has frozen or unfrozen parameters, but the ranks that share a split network would not "
-                "notice. Train in stages, one call for each."
+                "A callback froze or unfroze parameters, which is not supported with model parallelism. Train in "
+                "stages instead, with one call for each set of trainable parameters."
             )
-        return bool(self._agreed(ends))
+        return bool(self._max_over_replica(should_stop))
 
     def checkpoint_due(self) -> bool:
-        """Whether any rank of the replica wants one."""
-        return bool(self._agreed(super().checkpoint_due()))
+        """Return whether a checkpoint is due on any rank of the replica."""
+        return bool(self._max_over_replica(super().checkpoint_due()))
 
     def stop_signal(self) -> int:
-        """The signal that any rank of the replica has had, or 0."""
-        return self._agreed(super().stop_signal())
+        """Return the number of a stop signal that any rank of the replica has received, or 0."""
+        return self._max_over_replica(super().stop_signal())
 
     def save(self, state: TaskState, comm: Communicator) -> None:
-        """Write a checkpoint like that of replicas on one rank each."""
+        """Gather the sharded training state, and write a checkpoint in the same format as without model parallelism."""
         task = str(self._running["task"])
         self.collect(task)
-        part, _ = self.parts[task]
-        length = len(flat_parameters(cast(nn.Module, part)))
-        tensors, others = dict[str, Tensor](), dict[str, Tensor]()
+        shard, _ = self.parts[task]
+        length = len(flat_parameters(cast(nn.Module, shard)))
+        tensors, unsharded = dict[str, Tensor](), dict[str, Tensor]()
         for name, tensor in state.tensors.items():
             if tensor.shape == (length,):
-                whole = part.pieces.gathered(self._replica, tensor, self._room)
-                tensors |= {} if whole is None else {name: whole}
-            elif isinstance(part, SplitRBM) and tensor.dim() == 2:  # states of hidden units
-                tensors[name] = part.joined(tensor)
+                full_tensor = shard.pieces.gathered(self._replica, tensor, self._allocate_full)
+                tensors |= {} if full_tensor is None else {name: full_tensor}
+            elif isinstance(shard, SplitRBM) and tensor.dim() == 2:  # hidden states, which are sharded by unit
+                tensors[name] = shard.joined(tensor)
             else:
-                others[name] = tensor
-        tensors |= self._kept(others)
+                unsharded[name] = tensor
+        tensors |= self._gather_named_tensors(unsharded)
         if self._replica.rank == 0:
             super().save(replace(state, tensors=tensors), comm)
         self._replica.barrier()
 
     def end(self) -> None:
-        """As `RunJournal.end`; what later tasks save of this one is up to date."""
+        """Finish the current task. Its weights are gathered first, so that later checkpoints include them."""
         self.collect(str(self._running["task"]))
         super().end()
 
     def collect(self, task: str) -> None:
-        """Bring the first replica's parts of what this task trains into the whole, on its first rank."""
-        part, whole = self.parts[task]
-        if self._first:
-            room = None if self._replica.rank else flat_parameters(whole)
-            part.pieces.gather(self._replica, flat_parameters(cast(nn.Module, part)), room)
-            if isinstance(part, SplitNetwork) and (buffers := dict(whole.named_buffers())):
-                for name, content in self._kept(part.whole_buffers()).items():
-                    if name in buffers:  # else it is that of another rank with the same layer
+        """Gather the first replica's shards of the model that `task` trains into the full model on the leader."""
+        shard, full_model = self.parts[task]
+        if self._in_first_replica:
+            out = None if self._replica.rank else flat_parameters(full_model)
+            shard.pieces.gather(self._replica, flat_parameters(cast(nn.Module, shard)), out)
+            if isinstance(shard, SplitNetwork) and (buffers := dict(full_model.named_buffers())):
+                for name, content in self._gather_named_tensors(shard.whole_buffers()).items():
+                    if name in buffers:  # other names are duplicates from another rank that holds the same layer
                         buffers[name].copy_(content)
 
-    def _cut(self, part: CheckpointPart, tensor: Tensor) -> Tensor:
-        """This rank's part of what a whole replica keeps."""
-        if tensor.shape == (part.pieces.length,):
-            return part.pieces.cut(self._replica.rank, tensor)
-        return part.own(tensor) if isinstance(part, SplitRBM) and tensor.dim() == 2 else tensor
+    def _shard_tensor(self, shard: CheckpointPart, tensor: Tensor) -> Tensor:
+        """Return this rank's shard of a checkpoint tensor, or the tensor itself if it is not sharded."""
+        if tensor.shape == (shard.pieces.length,):
+            return shard.pieces.cut(self._replica.rank, tensor)
+        return shard.own(tensor) if isinstance(shard, SplitRBM) and tensor.dim() == 2 else tensor
 
-    def _kept(self, own: dict[str, Tensor]) -> dict[str, Tensor]:
-        """What the ranks of the replica keep, each under names of its own, at the first one; nothing elsewhere."""
-        found = self._replica.gather(
-            {name: [list(t.shape), str(t.dtype).removeprefix("torch.")] for name, t in own.items()}
+    def _gather_named_tensors(self, local_tensors: dict[str, Tensor]) -> dict[str, Tensor]:
+        """Gather the named tensors of all ranks of the replica on its first rank. Other ranks get an empty dict.
+
+        A name that an earlier rank already uses gets the sender's rank as a prefix.
+        """
+        all_specs = self._replica.gather(
+            {name: [list(t.shape), str(t.dtype).removeprefix("torch.")] for name, t in local_tensors.items()}
         )
-        if found is None:
-            for tensor in own.values():
+        if all_specs is None:
+            for tensor in local_tensors.values():
                 self._replica.send(tensor.contiguous(), 0)
             return {}
-        tensors = dict(own)
-        for rank, told in enumerate(cast(list[dict[str, tuple[list[int], str]]], found)):
-            for name, (shape, dtype) in told.items() if rank else ():
-                room = torch.empty(shape, dtype=getattr(torch, dtype))
-                self._replica.recv(room, rank)
-                tensors[f"{_OWN.format(rank)}{name}" if name in tensors else name] = room
+        tensors = dict(local_tensors)
+        for rank, specs in enumerate(cast(list[dict[str, tuple[list[int], str]]], all_specs)):
+            for name, (shape, dtype) in specs.items() if rank else ():
+                buffer = torch.empty(shape, dtype=getattr(torch, dtype))
+                self._replica.recv(buffer, rank)
+                tensors[f"{_RANK_PREFIX.format(rank)}{name}" if name in tensors else name] = buffer
         return tensors
 
     def _reduce_requests(self, requests: Tensor, comm: Communicator) -> None:
         super()._reduce_requests(requests, comm)
         self._replica.allreduce(requests, "max")
 
-    def _agreed(self, value: int) -> int:
-        room = torch.tensor([int(value)])
-        self._replica.allreduce(room, op="max")
-        return int(room)
+    def _max_over_replica(self, value: int) -> int:
+        buffer = torch.tensor([int(value)])
+        self._replica.allreduce(buffer, op="max")
+        return int(buffer)
 
 
 class ModelReplica(Protocol):
-    """One rank's place in its replica.
+    """One rank's interface to its model replica, which is either complete or sharded across several ranks.
 
     Attributes:
-        team: the ranks with which it trains.
+        team: This rank's data-parallel group: the ranks that hold the same shard in all replicas.
     """
 
     team: Communicator
 
     def journal(self, *args: Any, **options: Any) -> RunJournal:
-        """As `RunJournal`, for this rank."""
+        """Create this rank's logger and checkpoint manager from the arguments of `RunJournal`."""
         ...
 
     def may_change(self, name: str) -> bool:
-        """Return whether training may create or resize the model's tensor of this name."""
+        """Return whether training may create or resize the model tensor called `name`."""
         ...
 
     def tensors(self) -> dict[str, Tensor]:
-        """Of the run's model, by name: their values on the very first rank, at least their shapes elsewhere."""
+        """Return the full model's parameters and buffers by name. Only the shapes are reliable except on the leader."""
         ...
 
     def model(self, journal: RunJournal) -> nn.Module:
-        """What this rank trains of the run's model, from where an earlier run stopped, if one did."""
+        """Return the model or model shard that this rank trains, with checkpointed weights if the run is resumed."""
         ...
 
     def classifier(self, dbn: DBN, journal: RunJournal) -> nn.Module:
-        """What this rank fine-tunes of the classifier that is made of a DBN, of which it has trained `dbn`."""
+        """Build the classifier or classifier shard that this rank fine-tunes, from its pretrained `dbn`."""
         ...
 
-    def whole(self, part: nn.Module) -> nn.Module:
-        """That of which `part` was trained here; the very first rank has its values once they were gathered."""
+    def whole(self, shard: nn.Module) -> nn.Module:
+        """Return the full model of which `shard` is this rank's shard. After `gather`, the leader has its weights."""
         ...
 
-    def named_loss(self, lost: PeerLost) -> PeerLost:
-        """What this rank ends with that has met `lost`; it does not return where others go on without its replica."""
+    def named_loss(self, error: PeerLost) -> PeerLost:
+        """Return the exception that this rank should raise after losing contact with another rank.
+
+        This method does not return if the run continues without this rank's replica.
+        """
         ...
 
-    def gather(self, part: nn.Module, journal: RunJournal) -> None:
-        """Bring what was trained of `part` into the whole, on the very first rank. Collective."""
+    def gather(self, shard: nn.Module, journal: RunJournal) -> None:
+        """Gather the trained weights of all shards into the full model on the leader. Collective."""
         ...
 
 
 class Undivided:
-    """A replica on one rank.
-
-    Args:
-        comm: of all ranks.
-        run: which they carry out.
-    """
+    """A `ModelReplica` that holds the complete model on one rank."""
 
     def __init__(self, comm: Communicator, run: ResolvedRun) -> None:
         self.team, self._run = comm, run
-        made = run.parts.build(run.config.model, run.dataset, run.seed, run.numerics)
-        self._model = made.to(run.numerics.device)
+        model = run.parts.build(run.config.model, run.dataset, run.seed, run.numerics)
+        self._model = model.to(run.numerics.device)
 
     def journal(self, *args: Any, **options: Any) -> RunJournal:
-        """A plain one."""
         return RunJournal(*args, **options)
 
     def may_change(self, name: str) -> bool:
         return is_not_a_parameter(self._model, name)
 
     def tensors(self) -> dict[str, Tensor]:
-        """Parameters and buffers."""
         return state_tensors(self._model)
 
     def model(self, journal: RunJournal) -> nn.Module:
-        """All of it."""
         if journal.model:
             load_state_tensors(self._model, journal.model)
         return self._model
 
     def classifier(self, dbn: DBN, _journal: RunJournal) -> nn.Module:
-        """All of it."""
         return self._run.classifier(dbn).to(self._run.numerics.device)
 
-    def whole(self, part: nn.Module) -> nn.Module:
-        return part
+    def whole(self, shard: nn.Module) -> nn.Module:
+        return shard
 
-    def named_loss(self, lost: PeerLost) -> PeerLost:
-        return lost
+    def named_loss(self, error: PeerLost) -> PeerLost:
+        return error
 
-    def gather(self, _part: nn.Module, _journal: RunJournal) -> None:
-        """It is there."""
+    def gather(self, _shard: nn.Module, _journal: RunJournal) -> None:
+        """Do nothing, because this rank already holds the full model."""
 
 
 def divided(comm: Communicator, ranks: int) -> tuple[Communicator, Communicator]:
-    """The ranks of this one's replica, of so many each, and its team. Collective."""
-    own, team = comm.split(comm.rank // ranks), comm.split(comm.rank % ranks)
-    assert own is not None
+    """Split `comm` into replicas of `ranks` ranks. Return this rank's replica and data-parallel group. Collective."""
+    replica, team = comm.split(comm.rank // ranks), comm.split(comm.rank % ranks)
+    assert replica is not None
     assert team is not None
-    return own, Concerted(team, own)
+    return replica, Concerted(team, replica)
 
 
-# A replica on several ranks, each of which has memory for its part alone.
-#
-# The whole is where it must be seen: on the very first rank, in a file without a name, of which the system keeps as
-# much in memory as it has room for.
-
-
-def named(ranks: Sequence[int], each: int, servers: int) -> str:
-    """The subject of a sentence about some `ranks`: with whose parts they are, where workers and servers have several.
+def named(ranks: Sequence[int], ranks_per_replica: int, servers: int) -> str:
+    """Describe `ranks` for an error message, such as "rank 3" or, with model parallelism, "rank 3 (part of worker 1)".
 
     Args:
-        ranks: of the run.
-        each: ranks of a worker, and of a server.
-        servers: how many; they come first.
+        ranks: Global ranks to describe.
+        ranks_per_replica: Number of ranks per worker and per server.
+        servers: Number of parameter servers. Their ranks come first.
     """
-    found = f"rank {', '.join(map(str, ranks))}"
-    if each == 1:
-        return found
-    seats = sorted({rank // each for rank in ranks})
-    whose = " and ".join(f"server {seat}" if seat < servers else f"worker {seat - servers}" for seat in seats)
-    return f"{found}, a part of {whose},"
+    description = f"rank {', '.join(map(str, ranks))}"
+    if ranks_per_replica == 1:
+        return description
+    replicas = sorted({rank // ranks_per_replica for rank in ranks})
+    owners = " and ".join(
+        f"server {replica}" if replica < servers else f"worker {replica - servers}" for replica in replicas
+    )
+    return f"{description} (part of {owners})"
 
 
 class Divided:
-    """As `anabranch.training.replica.ModelReplica`.
+    """A `ModelReplica` that is sharded across several ranks, each of which needs memory only for its own shard.
+
+    The leader also holds the full model, for evaluation and checkpoints. Its parameters are mapped from an anonymous
+    file, so that the operating system can page them out.
 
     Args:
-        comm: of all ranks.
-        run: which they carry out.
-        folder: where there is room for the whole; None: where the system has temporary files.
+        comm: Communicator of all ranks.
+        run: The resolved run.
+        folder: Directory for the anonymous file, or None for the system's temporary directory.
     """
 
     def __init__(self, comm: Communicator, run: ResolvedRun, folder: Path | None) -> None:
-        self._own, self.team = divided(comm, run.span)
-        self._comm, self._run, self._folder, self._leads = comm, run, folder, comm.rank == 0
-        self._wholes: dict[nn.Module, nn.Module] = {}
-        ours = run.model.layered
-        self._given = None if ours else run.parts.build(run.config.model, run.dataset, run.seed, run.numerics)
-        self._model = self._room_for(self._outline()) if self._given is None else self._given
+        self._replica_comm, self.team = divided(comm, run.span)
+        self._comm, self._run, self._folder, self._is_leader = comm, run, folder, comm.rank == 0
+        self._full_models: dict[nn.Module, nn.Module] = {}
+        is_builtin = run.model.layered
+        self._user_module = (
+            None if is_builtin else run.parts.build(run.config.model, run.dataset, run.seed, run.numerics)
+        )
+        self._model = (
+            self._allocate_full_model(self._build_meta_model()) if self._user_module is None else self._user_module
+        )
 
     def journal(self, *args: Any, **options: Any) -> RunJournal:
-        """One that speaks for the replica."""
-        return ReplicaJournal(self._own, self.team, self._folder, *args, **options)
+        return ReplicaJournal(self._replica_comm, self.team, self._folder, *args, **options)
 
     def may_change(self, name: str) -> bool:
         return False
 
     def tensors(self) -> dict[str, Tensor]:
-        """Parameters and buffers."""
         return state_tensors(self._model)
 
     def model(self, journal: RunJournal) -> nn.Module:
-        """Some hidden units of each layer of a DBN; of another network what its plan gives this rank."""
+        """Build this rank's model shard: some hidden units of each DBN layer, or its share of another network."""
         assert isinstance(journal, ReplicaJournal)
-        run, whole = self._run, self._model
-        values = self._values(journal)
-        if isinstance(whole, DBN):
-            parts = []
-            for number, (rbm, own) in enumerate(zip(whole.layers, values, strict=True)):
-                parts.append(SplitRBM(cast(RBM, own), self._own))
-                journal.parts[layer_name(number, rbm)] = parts[-1], rbm
-            found: nn.Module = DBN.of(parts).to(run.numerics.device)
-            self._wholes[found] = whole
+        run, full_model = self._run, self._model
+        source_layers = self._iter_layers(journal)
+        if isinstance(full_model, DBN):
+            rbm_shards = []
+            for number, (rbm, source) in enumerate(zip(full_model.layers, source_layers, strict=True)):
+                rbm_shards.append(SplitRBM(cast(RBM, source), self._replica_comm))
+                journal.parts[layer_name(number, rbm)] = rbm_shards[-1], rbm
+            shard: nn.Module = DBN.of(rbm_shards).to(run.numerics.device)
+            self._full_models[shard] = full_model
         else:
-            found = self._network(whole, values, TRAINING, journal)
-        self.gather(found, journal)
-        return found
+            shard = self._build_network_shard(full_model, source_layers, TRAINING, journal)
+        self.gather(shard, journal)
+        return shard
 
     def classifier(self, dbn: DBN, journal: RunJournal) -> nn.Module:
-        """The hidden units of the DBN that are here, and a part of the outputs."""
+        """Build this rank's classifier shard from its hidden units of `dbn` and its share of a new output layer."""
         run, tuning = self._run, self._run.config.finetuning
         with torch.device("meta"):
-            outline = run.classifier(cast(DBN, self._outline()))
-        values = classifier_layers(dbn, run.dataset.outputs, tuning.finetune_dropout, run.seed)
-        found = self._network(self._room_for(outline), values, FINE_TUNING, cast(ReplicaJournal, journal))
-        linear = iter([module for module in found.modules() if isinstance(module, nn.Linear)])
-        cells = [cell for cell in found.plan.cells if isinstance(cell.module, nn.Linear)]
+            meta_model = run.classifier(cast(DBN, self._build_meta_model()))
+        source_layers = classifier_layers(dbn, run.dataset.outputs, tuning.finetune_dropout, run.seed)
+        shard = self._build_network_shard(
+            self._allocate_full_model(meta_model), source_layers, FINE_TUNING, cast(ReplicaJournal, journal)
+        )
+        linear = iter([module for module in shard.modules() if isinstance(module, nn.Linear)])
+        cells = [cell for cell in shard.plan.cells if isinstance(cell.module, nn.Linear)]
         with torch.no_grad():
             for rbm, cell in zip(dbn.layers, cells, strict=False):
-                weight, bias = _held(cast(SplitRBM, rbm), cell)
-                if cell.is_of(self._own.rank):
+                weight, bias = _redistribute_layer(cast(SplitRBM, rbm), cell)
+                if cell.is_of(self._replica_comm.rank):
                     layer = next(linear)
                     layer.weight.copy_(weight)
                     layer.bias.copy_(bias)
-        return found
+        return shard
 
-    def whole(self, part: nn.Module) -> nn.Module:
-        """On other ranks than the very first an outline, unless a program is to have it there."""
-        return self._wholes[part]
+    def whole(self, shard: nn.Module) -> nn.Module:
+        """Return the full model for `shard`. Only the leader allocates it, unless a `finished` hook needs it."""
+        return self._full_models[shard]
 
-    def named_loss(self, lost: PeerLost) -> PeerLost:
-        """Names the worker, or the server. Where servers go on without a worker, what is left of it dies, too."""
-        servers, each = self._run.servers, self._run.span
-        if Feature.FAILURES in self._comm.provides and 0 < servers <= self._comm.rank // each and self._own.failed():
-            die(self._own)
-        dead = sorted(self._comm.failed())
-        return PeerLost(dead, who=named(dead, each, servers)) if dead else lost
+    def named_loss(self, error: PeerLost) -> PeerLost:
+        """Return a `PeerLost` error that names the failed workers or servers.
 
-    def gather(self, part: nn.Module, journal: RunJournal) -> None:
-        """From the ranks of the first replica; all have the same by now."""
+        If parameter servers can continue without this rank's worker, and another of the worker's ranks has failed, this
+        rank terminates too.
+        """
+        servers, ranks_per_replica = self._run.servers, self._run.span
+        if (
+            Feature.FAILURES in self._comm.provides
+            and 0 < servers <= self._comm.rank // ranks_per_replica
+            and self._replica_comm.failed()
+        ):
+            die(self._replica_comm)
+        failed = sorted(self._comm.failed())
+        return PeerLost(failed, who=named(failed, ranks_per_replica, servers)) if failed else error
+
+    def gather(self, shard: nn.Module, journal: RunJournal) -> None:
+        """Gather the full model from the first replica's shards. All replicas have the same weights at this point."""
         assert isinstance(journal, ReplicaJournal)
-        modules = set(part.modules())
+        modules = set(shard.modules())
         for task, (trained, _) in journal.parts.items():
             if cast(nn.Module, trained) in modules:
                 journal.collect(task)
 
-    def _network(
-        self, whole: nn.Module, values: Iterable[nn.Module], task: str, journal: ReplicaJournal
+    def _build_network_shard(
+        self, full_model: nn.Module, source_layers: Iterable[nn.Module], task: str, journal: ReplicaJournal
     ) -> SplitNetwork:
         options, dataset = self._run.config.parallel, self._run.dataset
-        given = None if self._given is None else dataset.train.shape  # networks of ours take rows
-        cut = self._run.shared_out(whole, given or (dataset.train.width,), task)
-        found = SplitNetwork(cut, self._own, options.microbatches, options.recompute, values=values)
-        journal.parts[task] = found, whole
-        self._wholes[found] = whole
-        return found.to(self._run.numerics.device)
+        input_shape = None if self._user_module is None else dataset.train.shape  # built-in networks take flat rows
+        split_plan = self._run.shared_out(full_model, input_shape or (dataset.train.width,), task)
+        shard = SplitNetwork(
+            split_plan, self._replica_comm, options.microbatches, options.recompute, values=source_layers
+        )
+        journal.parts[task] = shard, full_model
+        self._full_models[shard] = full_model
+        return shard.to(self._run.numerics.device)
 
-    def _values(self, journal: RunJournal) -> Iterable[nn.Module]:
-        """The layers of the run's model, one after another: new ones, or as an earlier run has left them."""
+    def _iter_layers(self, journal: RunJournal) -> Iterable[nn.Module]:
+        """Return the layers of the run's model in order, newly initialized or restored from a checkpoint."""
         run = self._run
         if journal.model:
             with torch.device("meta"):
-                saved = self._outline() if self._given is None else self._given
-            saved.load_state_dict(journal.model, assign=self._given is None)
+                saved = self._build_meta_model() if self._user_module is None else self._user_module
+            saved.load_state_dict(journal.model, assign=self._user_module is None)
             return saved.layers if isinstance(saved, DBN) else (module for _, module in leaves(saved))
-        if self._given is not None:
-            return (module for _, module in leaves(self._given))
+        if self._user_module is not None:
+            return (module for _, module in leaves(self._user_module))
         return layers(run.config.model, run.seed, run.numerics)
 
-    def _outline(self) -> nn.Module:
-        """Of the run's model."""
+    def _build_meta_model(self) -> nn.Module:
+        """Build the run's model on the meta device."""
         run = self._run
         return outlined(run.parts.build, run.config.model, run.dataset, run.seed, run.numerics)
 
-    def _room_for(self, outline: nn.Module) -> nn.Module:
-        """The whole, without values yet; an outline where nobody looks at it."""
-        if self._leads or self._run.parts.finished is not NO_OBJECTS.finished:
-            for each in outline.layers if isinstance(outline, DBN) else [outline]:
-                lay_out(each, partial(mapped, folder=self._folder))
-        return outline
+    def _allocate_full_model(self, meta_model: nn.Module) -> nn.Module:
+        """Allocate uninitialized, file-backed parameters for `meta_model`, on the ranks that need the full model."""
+        if self._is_leader or self._run.parts.finished is not NO_OBJECTS.finished:
+            for module in meta_model.layers if isinstance(meta_model, DBN) else [meta_model]:
+                lay_out(module, partial(mapped, folder=self._folder))
+        return meta_model
 
 
-def _held(rbm: SplitRBM, cell: Cell) -> tuple[Tensor, Tensor]:
-    """Weights and hidden biases of the units that this rank has of `cell`, which may be of another's until now."""
-    if cell.way is not None:  # cut as the RBM was
+def _redistribute_layer(rbm: SplitRBM, cell: Cell) -> tuple[Tensor, Tensor]:
+    """Return the weights and hidden biases that this rank needs for the classifier layer `cell`.
+
+    If the layer belongs to a single rank, the other ranks send their shards of `rbm` to it and get empty tensors.
+    """
+    if cell.way is not None:  # the layer is sharded in the same way as the RBM
         return rbm.weight, rbm.hidden_bias
-    own = torch.cat([rbm.weight, rbm.hidden_bias[:, None]], 1)
+    local_rows = torch.cat([rbm.weight, rbm.hidden_bias[:, None]], 1)
     owner = next(rank for rank in range(rbm.comm.size) if cell.is_of(rank))
     if rbm.comm.rank != owner:
-        rbm.comm.send(own, owner)
-        return own[:0], own[:0]
-    parts = []
+        rbm.comm.send(local_rows, owner)
+        return local_rows[:0], local_rows[:0]
+    shards = []
     for rank, (start, stop) in enumerate(evenly(rbm.hidden, rbm.comm.size, WORD)):
-        parts.append(own if rank == owner else own.new_empty(stop - start, own.shape[1]))
+        shards.append(local_rows if rank == owner else local_rows.new_empty(stop - start, local_rows.shape[1]))
         if rank != owner:
-            rbm.comm.recv(parts[-1], rank)
-    whole = torch.cat(parts)
-    return whole[:, :-1], whole[:, -1]
+            rbm.comm.recv(shards[-1], rank)
+    all_rows = torch.cat(shards)
+    return all_rows[:, :-1], all_rows[:, -1]

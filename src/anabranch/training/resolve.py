@@ -1,4 +1,4 @@
-"""Resolving a `Config` into a run: device, data, model, step sizes, threads and precision, in this order."""
+"""Resolution of a `Config` into a run: device, data, model, hyperparameters, threads and precision, in this order."""
 
 from contextlib import AbstractContextManager
 from dataclasses import replace
@@ -47,95 +47,102 @@ from anabranch.utils.status import logger, logging_after
 
 TAKING_ANY_SIZE = (nn.Embedding, nn.EmbeddingBag, _NormBase, nn.LayerNorm, nn.GroupNorm, nn.RMSNorm)
 
-PATIENCE = 2.5  # seconds of compiling before the user is told
+COMPILE_NOTICE_SECONDS = 2.5  # log a message if compiling takes longer than this
 
 
-def resolve(config: Config, dataset: Dataset, cores: int, parts: UserObjects = NO_OBJECTS) -> ResolvedRun:
-    """Decide every option that `config` leaves open, and validate the result. This also sets the number of threads.
+def resolve(config: Config, dataset: Dataset, cores: int, user_objects: UserObjects = NO_OBJECTS) -> ResolvedRun:
+    """Choose a value for every unset or automatic option in `config`, validate the result, and return the run.
+
+    This also sets the number of torch threads.
 
     Args:
-        config: The options, with the world already decided.
+        config: The options, with the backend already resolved.
         dataset: The loaded data.
-        cores: The number of cores available to this process.
-        parts: The objects that a program passed beside the options.
+        cores: Number of cores available to this process.
+        user_objects: Python objects that the caller passed in addition to the options, such as a module or a loss.
     """
     check_minimums(config)
     config = with_device(config)
-    config, dataset, outline = _fit_model_to_data(config, dataset, parts)
-    dataset = _apply_weights(config, dataset, outline, parts)
-    config = _choose_steps(config, dataset, outline)
+    config, dataset, meta_model = _fit_model_to_data(config, dataset, user_objects)
+    dataset = _apply_weights(config, dataset, meta_model, user_objects)
+    config = _choose_hyperparameters(config, dataset, meta_model)
     if config.parallel.processes:
-        cores = 1  # torch may round differently with another number of threads
-    threads = _choose_threads(config, outline, cores)
+        cores = 1  # results must not depend on the process count, and torch's rounding depends on the thread count
+    threads = _choose_threads(config, meta_model, cores)
     set_threads(threads)
     choose_precision = decided if config.training.device == "cpu" else decided_on_gpu
     config = config.changed(threads=threads, dtype=choose_precision(config.training.dtype))
 
-    run = _plan_run(config, dataset, parts, threads, layerwise=isinstance(outline, DBN))
+    run = _plan_run(config, dataset, user_objects, threads, layerwise=isinstance(meta_model, DBN))
     if size := plans.evaluation_batch_size(config, dataset.examples):
         run = replace(run, dataset=dataset.with_max_batch(size))
-    if isinstance(outline, DBN) and (groups := outline.layers[0].groups):
+    if isinstance(meta_model, DBN) and (groups := meta_model.layers[0].groups):
         _check_one_hot(groups, run.dataset)
-    _warn_about_data(run, outline)
+    _warn_about_data(run, meta_model)
     if isinstance(run.training.plan, Supervision) and not run.model.layered:
-        _check_smallest_batch(run, outline)
-    run = _prepare_kernels(run, outline)
-    return replace(run, spare=cores > threads and config.parallel.world != "simulated", dealt=_deal_by_class(run))
+        _check_smallest_batch(run, meta_model)
+    run = _prepare_kernels(run, meta_model)
+    return replace(run, spare=cores > threads and config.parallel.world != "simulated", dealt=_partition_by_class(run))
 
 
-def _fit_model_to_data(config: Config, dataset: Dataset, parts: UserObjects) -> tuple[Config, Dataset, nn.Module]:
-    """Fill in the model's sizes, and convert the data to the form that it takes. Also return the model's outline."""
+def _fit_model_to_data(
+    config: Config, dataset: Dataset, user_objects: UserObjects
+) -> tuple[Config, Dataset, nn.Module]:
+    """Infer the model's sizes from the data, and convert the data to the model's input format.
+
+    The returned module has the model's structure and shapes, and need not have weights.
+    """
     description = config.model.description
     dataset = dataset.fitting(description.outputs)
     config = _choose_outputs(config, dataset)
     config = config.changed(model=str(fitting_model(description, dataset, config.run.behavior)))
     if not description.layered:
         dataset = for_trials(dataset, config.training.batch_size)
-    outline = outlined(parts.build, config.model, dataset)
+    meta_model = outlined(user_objects.build, config.model, dataset)
     if not description.layered:
-        dataset = as_taken(outline, dataset, FLOAT32)
-    return config, dataset, outline
+        dataset = as_taken(meta_model, dataset, FLOAT32)
+    return config, dataset, meta_model
 
 
-def _apply_weights(config: Config, dataset: Dataset, outline: nn.Module, parts: UserObjects) -> Dataset:
-    supervised = bool(dataset.outputs and (config.finetuning.finetune_epochs or not isinstance(outline, DBN)))
-    class_weight = config.data.class_weight if parts.class_weight is None else parts.class_weight
-    return weighed(dataset, class_weight, usual_loss=supervised and parts.loss is None)
+def _apply_weights(config: Config, dataset: Dataset, meta_model: nn.Module, user_objects: UserObjects) -> Dataset:
+    supervised = bool(dataset.outputs and (config.finetuning.finetune_epochs or not isinstance(meta_model, DBN)))
+    class_weight = config.data.class_weight if user_objects.class_weight is None else user_objects.class_weight
+    return weighed(dataset, class_weight, usual_loss=supervised and user_objects.loss is None)
 
 
-def _choose_steps(config: Config, dataset: Dataset, outline: nn.Module) -> Config:
-    """Choose the learning rates, momenta and batch sizes that were not given, and report the choice."""
-    gaussian = isinstance(outline, DBN) and outline.layers[0].gaussian
-    pooled = dataset.partitions
-    variance = (pooled.variance if pooled else variance_of(dataset.train)) if gaussian else None
-    chosen = settled(
+def _choose_hyperparameters(config: Config, dataset: Dataset, meta_model: nn.Module) -> Config:
+    """Choose the learning rates, momenta and batch sizes that the user did not set, and log the choice."""
+    gaussian = isinstance(meta_model, DBN) and meta_model.layers[0].gaussian
+    partitions = dataset.partitions
+    variance = (partitions.variance if partitions else variance_of(dataset.train)) if gaussian else None
+    resolved = settled(
         config,
         dataset.examples,
-        layerwise=isinstance(outline, DBN),
+        layerwise=isinstance(meta_model, DBN),
         variance=variance,
-        parameters=_count_parameters(outline),
-        offset=0.0 if dataset.train.shape else pooled.offset if pooled else offset_of(dataset.train),
+        parameters=_count_parameters(meta_model),
+        offset=0.0 if dataset.train.shape else partitions.offset if partitions else offset_of(dataset.train),
     )
-    if dataset.examples >= TRIAL and (message := chosen_steps(config, chosen)):
+    if dataset.examples >= TRIAL and (message := chosen_steps(config, resolved)):
         for line in wrapped(message, COLUMNS):
             logger.info(line)
-    return chosen
+    return resolved
 
 
-def _choose_threads(config: Config, outline: nn.Module, cores: int) -> int:
+def _choose_threads(config: Config, meta_model: nn.Module, cores: int) -> int:
     batch = PhaseOptions.of(config.training).batch
-    return config.parallel.threads or useful_threads(_count_parameters(outline), batch, cores)
+    return config.parallel.threads or useful_threads(_count_parameters(meta_model), batch, cores)
 
 
 def _count_parameters(model: nn.Module) -> int:
     return sum(parameter.numel() for parameter in model.parameters())
 
 
-def _warn_about_data(run: ResolvedRun, outline: nn.Module) -> None:
+def _warn_about_data(run: ResolvedRun, meta_model: nn.Module) -> None:
     """Warn about data that are valid, but from which the run would learn badly or slowly."""
     dataset = run.dataset
-    if not any(isinstance(part, TAKING_ANY_SIZE) for part in outline.modules()):
-        tell_large_inputs(dataset.train, dataset.name, "choose the scale standard (or minmax, for pictures)")
+    if not any(isinstance(module, TAKING_ANY_SIZE) for module in meta_model.modules()):
+        tell_large_inputs(dataset.train, dataset.name, "set the scale option to standard, or to minmax for images")
     tell_idle(dataset.examples, run.workers, run.training.entry)
     if run.parts.loss is None:  # a user's loss may ignore classes on purpose
         if not (dataset.partitions or tell_regression(dataset)):
@@ -143,70 +150,78 @@ def _warn_about_data(run: ResolvedRun, outline: nn.Module) -> None:
     elif dataset.train.labels is not None:
         tell_large_targets(dataset.train.labels, dataset.name)
     if run.data_servers and run.config.data.augment is None and not dataset.train.mapped:
-        logger.info("the examples lie in memory as they are: without --augment data servers gain next to nothing")
+        logger.info("data servers give almost no speed-up for in-memory data without --augment")
 
 
-def _prepare_kernels(run: ResolvedRun, outline: nn.Module) -> ResolvedRun:
+def _prepare_kernels(run: ResolvedRun, meta_model: nn.Module) -> ResolvedRun:
     """Choose the matmul backend, and compile the kernels that the run needs."""
     config, dataset = run.config, run.dataset
     plain_softmax = run.parts.loss is None and config.model.outputs == "softmax" and dataset.train.weights is None
     fused, batch = plain_softmax and run.span == 1, PhaseOptions.of(config.training).batch
     with _announce_compiling():
-        numerics = with_products(run.numerics, outline, dataset.examples, batch, fused=fused)
+        numerics = with_products(run.numerics, meta_model, dataset.examples, batch, fused=fused)
         with numerics.in_force():
             augments = config.data.augment is not None
-            warm_up(config.training.precision, augmented=augments, only=_needed_kernels(run, outline))
+            warm_up(config.training.precision, augmented=augments, only=_list_needed_kernels(run, meta_model))
     if config.run.verbose and numerics.device.type == "cpu":
-        logger.info(f"matrix products: {numerics.products}")
+        logger.info(f"matmul backend: {numerics.products}")
     return replace(run, config=config.changed(products=numerics.products), numerics=numerics)
 
 
-def _deal_by_class(run: ResolvedRun) -> Dataset | None:
-    """Return the data in the order that gives each worker its classes, or None if they are dealt at random."""
-    dataset, train, deal = run.dataset, run.dataset.train, run.config.data.deal
-    if deal == SHUFFLED:
+def _partition_by_class(run: ResolvedRun) -> Dataset | None:
+    """Reorder the training set so that the workers' shards follow `--partition`. Return None for random shards."""
+    dataset, train, partition = run.dataset, run.dataset.train, run.config.data.deal
+    if partition == SHUFFLED:
         return None
     if isinstance(train, Asked) or train.labels is None or not dataset.classes or dataset.partitions:
         raise UsageError(
-            f"{flag('deal')} {deal} needs all examples with their classes, in arrays or a file: leave it out."
+            f"{flag('deal')} {partition} requires the complete dataset with class labels, in arrays or a file. Remove "
+            f"{flag('deal')}."
         )
     if not run.training.entry.foreseen or run.config["balance"]:
-        raise UsageError(f"{flag('deal')} {deal} is for workers that keep to their own minibatches: leave it out.")
+        raise UsageError(
+            f"{flag('deal')} {partition} requires each worker to train on a fixed shard, which this strategy or "
+            f"{flag('balance')} prevents. Remove {flag('deal')}."
+        )
     uniform = run.config.parallel.dirichlet_prior == "uniform"
-    order = arranged(train.labels, deal, run.workers, run.seed, uniform_prior=uniform)
+    order = arranged(train.labels, partition, run.workers, run.seed, uniform_prior=uniform)
     return replace(dataset, train=train.subset(order))
 
 
-def _needed_kernels(run: ResolvedRun, network: nn.Module) -> set[str]:
+def _list_needed_kernels(run: ResolvedRun, network: nn.Module) -> set[str]:
     """Return the names of the kernels that `warm_up` must compile for the run."""
     train = run.dataset.train
-    reading = {"bytes"} if train.features.dtype == torch.uint8 else set()
+    input_kernels = {"bytes"} if train.features.dtype == torch.uint8 else set()
     if run.numerics.device.type != "cpu":
-        return reading
+        return input_kernels
     if isinstance(network, DBN):
         options = run.config.training
         chains = options.persistent or options.gibbs_steps > 1 or options.draw
-        return reading | {"chains" if chains else options.pretraining} | ({"sigmoid"} if run.finetuning else set())
+        return (
+            input_kernels | {"chains" if chains else options.pretraining} | ({"sigmoid"} if run.finetuning else set())
+        )
     if run.model.of_pictures:
-        return reading | {"pictures"}
-    return reading | {name for name, kind in UNITS.items() if kind is units_of(network)}
+        return input_kernels | {"pictures"}
+    return input_kernels | {name for name, kind in UNITS.items() if kind is units_of(network)}
 
 
 def _choose_outputs(config: Config, dataset: Dataset) -> Config:
-    """Switch to linear outputs if the data are a regression."""
+    """Return `config` with linear outputs if the dataset has regression targets. Raise if the options conflict."""
     outputs = config.model.outputs
     if dataset.targets and outputs != "logistic":
         return config.changed(outputs="linear")
     if dataset.targets or config.reading["problem"] == "regression" or outputs == "linear":
         raise UsageError(
-            f"a regression has {flag('outputs')} linear and its own loss, and needs numbers in arrays or a file: leave "
-            "out what says otherwise."
+            f"Regression requires {flag('outputs')} linear and numeric targets in arrays or a file. Provide such "
+            f"targets, or remove the conflicting {flag('outputs')} or {flag('problem')} option."
         )
     return config
 
 
-def _plan_run(config: Config, dataset: Dataset, parts: UserObjects, threads: int, *, layerwise: bool) -> ResolvedRun:
-    """Validate a config in which every option is decided, and plan its phases."""
+def _plan_run(
+    config: Config, dataset: Dataset, user_objects: UserObjects, threads: int, *, layerwise: bool
+) -> ResolvedRun:
+    """Validate a fully resolved `config`, and plan its training phases."""
     options, examples, kind = PhaseOptions.of(config.training), dataset.examples, config.model.description.kind
     if config.run.tensorboard:
         check_tensorboard()
@@ -214,45 +229,48 @@ def _plan_run(config: Config, dataset: Dataset, parts: UserObjects, threads: int
         check_tracker(config.run.track)
     check_sharding(examples, config.parallel.workers, options.batch)
     _check_accumulated(options, examples // config.parallel.workers)
-    training = plans.pretraining(config, parts.strategy) if layerwise else plans.training(config, parts.strategy)
+    training = (
+        plans.pretraining(config, user_objects.strategy) if layerwise else plans.training(config, user_objects.strategy)
+    )
     check_settled(config, training.plan.strategy)
     augmented(dataset, config.data.augmentation, config.training.seed)  # rejects data that are not images
     if kind == "dbn" and config.model.units in ("bernoulli", "potts"):
         check_unit_interval(dataset.train, dataset.name)
-    labelled = config.finetuning.finetune_epochs and dataset.outputs
-    finetuning = _plan_finetuning(config, examples, parts) if layerwise and labelled else None
-    if finetuning is None and (chosen := config.finetuning.finetune_strategy):
+    wants_finetuning = config.finetuning.finetune_epochs and dataset.outputs
+    finetuning = _plan_finetuning(config, examples, user_objects) if layerwise and wants_finetuning else None
+    if finetuning is None and (strategy_name := config.finetuning.finetune_strategy):
         raise UsageError(
-            f"{flag('finetune_strategy')} {chosen} is for fine-tuning, which needs a dbn, labels and "
-            f"{flag('finetune_epochs')} 1 or more: leave it out."
+            f"{flag('finetune_strategy')} {strategy_name} has no effect, because fine-tuning requires a dbn model, "
+            f"labels and {flag('finetune_epochs')} of at least 1. Remove {flag('finetune_strategy')}."
         )
     return ResolvedRun(
-        config, dataset, parts, config.layout.hosting, threads, config.training.numerics, training, finetuning
+        config, dataset, user_objects, config.layout.hosting, threads, config.training.numerics, training, finetuning
     )
 
 
 def _check_one_hot(groups: tuple[int, ...], dataset: Dataset) -> None:
     if not all(possible(groups, batch.x).all() for batch in dataset.train.chunks()):
         raise UsageError(
-            f"Potts units need one category of each group in every row, which {dataset.name} has not: see that "
-            f"{flag('groups')} fits, and that no column has more than {MOST_CATEGORIES} categories."
+            f"Potts units require each row to be one-hot within every group, but {dataset.name} has rows that are not. "
+            f"Check that {flag('groups')} matches the data, and that no column has more than {MOST_CATEGORIES} "
+            "categories."
         )
 
 
-def _check_accumulated(options: PhaseOptions, share: int) -> None:
-    """Reject accumulating fewer than one batch, or more batches than a worker's `share` of examples makes."""
-    most = max(1, share // options.batch)
-    if not 1 <= options.accumulate <= most:
+def _check_accumulated(options: PhaseOptions, shard_size: int) -> None:
+    """Raise unless `--accumulate` is between 1 and the number of minibatches in a worker's shard."""
+    max_batches = max(1, shard_size // options.batch)
+    if not 1 <= options.accumulate <= max_batches:
         raise UsageError(
-            f"{flag('accumulate')} is {options.accumulate}, but a worker has {share:,} examples, in minibatches of "
-            f"{options.batch}: use 1 to {most}."
+            f"{flag('accumulate')} must be between 1 and {max_batches}, but got {options.accumulate}. Each worker has "
+            f"{shard_size:,} examples, in minibatches of {options.batch}."
         )
 
 
-def _plan_finetuning(config: Config, examples: int, parts: UserObjects) -> Phase[Supervision]:
+def _plan_finetuning(config: Config, examples: int, user_objects: UserObjects) -> Phase[Supervision]:
     options = PhaseOptions.of(config.finetuning)
     check_sharding(examples, config.finetuning_workers, options.batch)
-    phase = plans.finetuning(config, parts.strategy)
+    phase = plans.finetuning(config, user_objects.strategy)
     options.check_momenta()
     # Reject an invalid dropout probability now, and not after hours of pretraining.
     mlp([1, 1], dropout=config.finetuning.finetune_dropout, generator=torch.Generator())
@@ -260,25 +278,27 @@ def _plan_finetuning(config: Config, examples: int, parts: UserObjects) -> Phase
 
 
 def _check_smallest_batch(run: ResolvedRun, network: nn.Module) -> None:
-    """Reject batches of one example if the user's network cannot train on them."""
-    n, workers, parts = run.dataset.examples, run.workers, run.training.plan.accumulate
+    """Raise if some batch would have only one example and the user's network cannot train on such a batch."""
+    n, workers, accumulate = run.dataset.examples, run.workers, run.training.plan.accumulate
 
-    def learns(size: int) -> bool:
-        return smallest_batch(n, workers, size * parts) // parts // run.config.parallel.microbatches > 1
+    def avoids_single_examples(size: int) -> bool:
+        return smallest_batch(n, workers, size * accumulate) // accumulate // run.config.parallel.microbatches > 1
 
-    batch = run.training.batch // parts
-    if learns(batch):
+    batch = run.training.batch // accumulate
+    if avoids_single_examples(batch):
         return
-    larger = next((size for size in range(batch + 1, n // workers // parts + 1) if learns(size)), None)
-    remedy = f"use {flag('batch_size')} {larger}" if larger else "use fewer workers, or more data"
+    larger = next(
+        (size for size in range(batch + 1, n // workers // accumulate + 1) if avoids_single_examples(size)), None
+    )
+    remedy = f"use {flag('batch_size')} {larger}" if larger else "use fewer workers or more data"
     try_alone(run.model.name, network, run.dataset, remedy)
 
 
 def make_ready(precision: Precision, *, augmented: bool = False) -> None:
-    """Compile all kernels, and tell the user if that takes long."""
+    """Compile all kernels, and log a message if compilation is slow."""
     with _announce_compiling():
         warm_up(precision, augmented=augmented)
 
 
 def _announce_compiling() -> AbstractContextManager[None]:
-    return logging_after(PATIENCE, lambda: "compiling for this processor, once for all runs …")
+    return logging_after(COMPILE_NOTICE_SECONDS, lambda: "compiling kernels for this CPU (cached for later runs) …")

@@ -1,8 +1,8 @@
 """Reopening a stored run: reconciling its settings with the requested ones, and finding its data and checkpoints.
 
 `train`, `fit`, `simulate` and `compare` all resume in the same two steps. `inherit_settings` fills in the settings that
-the user left open with the values that the first start chose. `find_changed_settings` then names those that still
-differ, and the caller refuses them.
+the user left unset with the values that the original run chose. `find_changed_settings` then lists the settings that
+still differ, and the caller rejects them.
 """
 
 import math
@@ -24,28 +24,28 @@ from anabranch.utils.notices import notice
 C = TypeVar("C", bound=Config)
 
 _RESOLVED_AT_START = ("dtype", "products", "server")  # a run stores the value that "auto" was resolved to
-_SEARCHED_PARENTS = 4  # directories above a run in which a relative data path may start
+_SEARCHED_PARENTS = 4  # number of parent directories of a run against which a relative data path is tried
 
 
 def load_run_config(directory: RunDirectory) -> Config:
     """Return the settings of a stored run, with the current location of its data."""
     if not directory.config.is_file():
         raise UsageError(
-            f"there is no run in {directory.path} (no config.toml): give the folder of a run to {flag('resume')}."
+            f"No run found in {directory.path}: config.toml is missing. Pass a run directory to {flag('resume')}."
         )
     return _relocate_data(directory.read_config(), directory.path)
 
 
 def inherit_settings(config: C, stored: Config | Mapping[str, Any], names: Iterable[str]) -> C:
-    """Return `config` with the stored value of each of `names` that the user has left open.
+    """Return `config` with the stored value for each option in `names` that the user left unset or automatic.
 
-    Choosing again could give another result: a measurement can come out differently, and defaults change with releases.
+    Choosing again could give a different value, because timings vary and defaults change between releases.
     """
-    return config.changed(**{name: stored[name] for name in names if _is_open(name, config[name])})
+    return config.changed(**{name: stored[name] for name in names if _should_inherit(name, config[name])})
 
 
-def _is_open(name: str, value: Any) -> bool:
-    if name == "rules":  # the version of the defaults belongs to the run
+def _should_inherit(name: str, value: Any) -> bool:
+    if name == "rules":  # a resumed run always keeps the version of the defaults that it started with
         return True
     return value is None or isinstance(value, Usual) or (name in (*_RESOLVED_AT_START, "steps") and value == "auto")
 
@@ -58,9 +58,9 @@ def find_changed_settings(
     """Return the names in `requested` whose values differ from the stored ones. A missing value counts as None.
 
     Args:
-        stored: the settings of the first start.
-        requested: the settings of this start.
-        equivalences: for some names, a test of (stored value, requested value) to use in place of equality.
+        stored: Settings of the original run.
+        requested: Settings requested for resuming it.
+        equivalences: Predicates of (stored value, requested value) that replace `==` for some names.
     """
     is_same: dict[str, Callable[[Any, Any], bool]] = dict.fromkeys(requested, operator.eq)
     is_same.update(equivalences or {})
@@ -71,22 +71,22 @@ def resume_config(directory: RunDirectory, stored: Config, requested: Config) ->
     """Return the settings for `anabranch train --resume`: `stored`, with the resumable ones taken from `requested`."""
     if any(str(stored[name]).startswith(PROGRAM) for name in TERMS):
         raise UsageError(
-            f"the run in {directory.path} has parts that a Python program gave it: go on with it from there, by "
-            "anabranch.fit(..., out=..., resume=True)."
+            f"The run in {directory.path} uses Python objects that the command line cannot recreate. Resume it from "
+            "Python, with anabranch.fit(..., out=..., resume=True)."
         )
     check_same_settings(directory, requested, stored)
     out = requested.run.out
     if out != stored.run.out and Path(out or "") != directory.path:
         raise UsageError(
-            f"{flag('out')} {out} does not go with {flag('resume', directory.path)}, which goes on there: leave "
-            f"{flag('out')} out."
+            f"{flag('out')} {out} cannot be combined with {flag('resume', directory.path)}, because a resumed run "
+            f"writes to its original directory. Remove {flag('out')}."
         )
     config = stored.changed(**{name: requested[name] for name, terms in TERMS.items() if terms.resumable})
     return config.changed(data=requested.data.data, steps=stored.training.steps, out=str(directory.path))
 
 
 def check_same_settings(directory: RunDirectory, requested: Config, stored: Config | None = None) -> None:
-    """Refuse settings that would change the result of a run. `stored` is read from `directory` by default."""
+    """Raise if a requested setting would change the result of a resumed run. `stored` defaults to its `config.toml`."""
     stored = stored or directory.read_config()
     fixed = [name for name, terms in TERMS.items() if not terms.resumable]
     equivalences = {
@@ -97,8 +97,8 @@ def check_same_settings(directory: RunDirectory, requested: Config, stored: Conf
     old, new = ({name: config[name] for name in fixed} for config in (stored, requested))
     for name in find_changed_settings(old, new, equivalences):
         raise UsageError(
-            f"the run in {directory.path} has {flag(name)} {old[name]}, not {new[name]}: "
-            "a resumed run keeps its options; leave that one out, or start a new run."
+            f"The run in {directory.path} was started with {flag(name)} {old[name]}, and cannot be resumed with "
+            f"{new[name]}. Remove the option, or start a new run."
         )
 
 
@@ -108,7 +108,7 @@ def _is_same_data(stored: Any, requested: Any) -> bool:
 
 
 def _is_same_model(stored: Any, requested: Any) -> bool:
-    # A plain "dbn" may be repeated, although the run has stored its layer sizes.
+    # The user may repeat a plain "dbn", although the run has stored the name with its layer sizes.
     return stored == requested or ModelDescription.parse(requested).means(ModelDescription.parse(stored))
 
 
@@ -117,12 +117,12 @@ def _is_same_or_auto(stored: Any, requested: Any) -> bool:
 
 
 def check_same_workers(directory: RunDirectory, config: Config) -> None:
-    """Refuse a changed number of workers, which follows from the ranks that the launcher has started."""
+    """Raise if a run is resumed with a different number of workers, as when the launcher starts fewer ranks."""
     stored, requested = directory.read_config().parallel.workers, config.parallel.workers
     if stored != requested:
         raise UsageError(
-            f"the run in {directory.path} has {counted(stored, 'worker')}, not {requested}: "
-            "a resumed run keeps its workers; start as many, or start a new run."
+            f"The run in {directory.path} was started with {counted(stored, 'worker')}, and cannot be resumed with "
+            f"{requested}. Use the same number of workers, or start a new run."
         )
 
 
@@ -145,20 +145,22 @@ def update_time_limit(directory: RunDirectory, seconds: float | None) -> None:
     old, new = (math.inf if limit is None else limit for limit in (stored.run.max_seconds, seconds))
     if new == old:
         return
-    cut = find_time_limit_cut(directory.checkpoints, old)
-    if cut is None and (summary := directory.read_summary()):
+    limit_checkpoint = find_time_limit_cut(directory.checkpoints, old)
+    if limit_checkpoint is None and (summary := directory.read_summary()):
         if new > old and any(task.get(TIME_LIMIT) for task in summary["tasks"]):
             notice(
                 f"The run in {directory.path} cannot continue: the checkpoint at its time limit is missing or damaged. "
                 "Start a new run."
             )
         return
-    if cut and new < old:  # the stored limit must remain the one that made the cut
+    if (
+        limit_checkpoint and new < old
+    ):  # keep the stored limit, which identifies the checkpoint at which the task was stopped
         return
     with directory.lock():
-        if cut:
+        if limit_checkpoint:
             directory.delete_results()
-            reopen_checkpoint(cut)
+            reopen_checkpoint(limit_checkpoint)
         directory.write_config(stored.changed(max_seconds=None if new == math.inf else new))
 
 
@@ -173,10 +175,10 @@ def is_data_missing(config: Config) -> bool:
 
 
 def check_data_exists(config: Config) -> None:
-    """Refuse a stored run whose data are no longer at the stored path."""
+    """Raise if the data of a stored run are no longer at the stored path."""
     if is_data_missing(config):
         raise UsageError(
-            f"the run's data are no longer at {config.data.data}: say where they are now, by {flag('data')} PATH."
+            f"The run's data are no longer at {config.data.data}. Pass their new location with {flag('data')} PATH."
         )
 
 
@@ -194,7 +196,7 @@ def _relocate_data(config: Config, run_path: Path) -> Config:
     location = next(filter(_exists, candidates), None)
     if location is None:
         return config
-    notice(f"{data} is not there: the data of {run_path} are read from {location}.")
+    notice(f"{data} does not exist. Reading the data for {run_path} from {location} instead.")
     return config.changed(data=str(location))
 
 

@@ -1,7 +1,10 @@
 """Training speed as a fraction of the machine's matmul throughput.
 
-Each of `kernels.products` takes 2 · n · inputs · outputs floating-point operations (FLOP) for n examples. The factors
-are dense here: a run that skips zeros can pass this limit.
+Each matmul of a layer takes 2 · n · inputs · outputs floating-point operations (FLOP) for n examples. The limit is
+measured with dense matrices, so a run that skips zeros can exceed it.
+
+The three kinds of matmul are named as in `kernels.products`: "up" is the forward pass, "down" is the backward pass to
+the inputs, and "across" is the weight gradient.
 """
 
 import itertools
@@ -30,9 +33,9 @@ from anabranch.training.supervise import Supervision
 
 Kind = Literal["up", "down", "across"]
 
-SECONDS = 0.15  # of timing a step
+SECONDS = 0.15  # time budget for timing one training step
 LEAST_TIMINGS = 3
-_BLOCK = 1024  # windows
+_PATCHES_PER_BLOCK = 1024  # approximate number of image patches per matmul of a convolution
 
 _DTYPES: dict[Precision, torch.dtype] = {
     "float32": torch.float32,
@@ -44,12 +47,13 @@ _DTYPES: dict[Precision, torch.dtype] = {
 
 @dataclass(frozen=True)
 class Products:
-    """The matrix products of one training step.
+    """The matmuls of one training step.
 
     Attributes:
-        matrices: (inputs, outputs) of each weight matrix.
-        calls: in their order: the number of the matrix, and the kind of product.
-        places: how often each matrix meets an example, if not once: filters meet every window of a picture.
+        matrices: Shape (inputs, outputs) of each weight matrix.
+        calls: Index of the weight matrix and kind of each matmul, in execution order.
+        places: Number of times that each matrix is applied per example, such as the output positions of a
+            convolution. Empty means once.
     """
 
     matrices: tuple[tuple[int, int], ...]
@@ -58,15 +62,16 @@ class Products:
 
     @property
     def flop(self) -> int:
-        """FLOP for one example."""
+        """The number of floating-point operations per example."""
         sizes = ((*self.matrices[number], self.places[number] if self.places else 1) for number, _ in self.calls)
         return sum(2 * inputs * outputs * places for inputs, outputs, places in sizes)
 
 
 def contrastive_divergence(visible: int, hidden: int, k: int, *, persistent: bool = False) -> Products:
-    """CD-k of one RBM: up, k times down and up, and the statistics of both phases.
+    """Return the matmuls of one contrastive divergence step (CD-k) of an RBM.
 
-    The chains of PCD-k are not those of the reconstruction, which takes one more product down.
+    They are one forward pass, `k` Gibbs steps, and the statistics of both phases. Persistent chains (PCD-k) need one
+    more matmul for the reconstruction, which the chains do not provide.
     """
     gibbs: list[Kind] = ["down", "up"]
     reconstruction: list[Kind] = ["down"] if persistent else []
@@ -75,112 +80,121 @@ def contrastive_divergence(visible: int, hidden: int, k: int, *, persistent: boo
 
 
 def denoising(visible: int, hidden: int) -> Products:
-    """A denoising autoencoder: up, down, back up, and both terms of the weights' gradient."""
+    """Return the matmuls of a denoising autoencoder step: encoding, decoding, backward pass and two gradient terms."""
     return Products(((visible, hidden),), ((0, "up"), (0, "down"), (0, "up"), (0, "across"), (0, "across")))
 
 
 def back_propagation(sizes: Sequence[int]) -> Products:
-    """A fully connected network of layers of `sizes`, the input first."""
+    """Return the matmuls of one training step of a fully connected network with layer `sizes`, input layer first."""
     return gradient(tuple(itertools.pairwise(sizes)))
 
 
 def gradient(matrices: tuple[tuple[int, int], ...], places: tuple[int, ...] = ()) -> Products:
-    """Back-propagation through layers with these matrices: nothing is passed on below the lowest layer."""
+    """Return the matmuls of a forward and backward pass through `matrices`, without the gradient of the input."""
     calls: list[tuple[int, Kind]] = [(number, "up") for number in range(len(matrices))]
     for number in reversed(range(1, len(matrices))):
         calls += [(number, "across"), (number, "down")]
     return Products(matrices, (*calls, (0, "across")), places)
 
 
-def step_seconds(products: Products, batch: int, precision: Precision) -> float:
-    """Seconds that `products` take this process, on its threads, with `batch` examples."""
-    return median_seconds([step(products, batch, precision)], SECONDS)[0]
+def step_seconds(matmuls: Products, batch: int, precision: Precision) -> float:
+    """Measure the median seconds that this process needs for `matmuls` with `batch` examples."""
+    return median_seconds([step(matmuls, batch, precision)], SECONDS)[0]
 
 
-def step(products: Products, batch: int, precision: Precision) -> Callable[[], None]:
-    """What computes `products` with `batch` examples once, in memory that is there already.
+def step(matmuls: Products, batch: int, precision: Precision) -> Callable[[], None]:
+    """Return a function that runs `matmuls` once for `batch` examples, on preallocated operands.
 
-    Each product takes the fastest way that is known; torch's while plain products are in force.
+    Each matmul uses the fastest available backend, or torch if the `plain` matmul backend is active.
     """
-    operands, ways = _operands(products, batch, _DTYPES[precision]), available(_DTYPES[precision])
-    ways = {"torch": ways["torch"]} if in_force() == PLAIN else ways
-    distinct = dict(zip(products.calls, operands, strict=True))
-    best = {call: ways[backends.fastest(ways, [one[:3]], margin=1.0, seconds=0.02)] for call, one in distinct.items()}
+    operands, candidates = _allocate_operands(matmuls, batch, _DTYPES[precision]), available(_DTYPES[precision])
+    candidates = {"torch": candidates["torch"]} if in_force() == PLAIN else candidates
+    distinct = dict(zip(matmuls.calls, operands, strict=True))
+    best = {
+        call: candidates[backends.fastest(candidates, [call_operands[:3]], margin=1.0, seconds=0.02)]
+        for call, call_operands in distinct.items()
+    }
 
     def run() -> None:
-        for call, (left, right, result, times) in zip(products.calls, operands, strict=True):
-            for _ in range(times):
+        for call, (left, right, result, repeats) in zip(matmuls.calls, operands, strict=True):
+            for _ in range(repeats):
                 best[call](left, right, result)
 
     return run
 
 
 def median_seconds(runs: Sequence[Callable[[], None]], budget: float) -> list[float]:
-    """The median time of each of `runs`: one round of all to warm up, then rounds until `budget` seconds have passed.
+    """Return the median duration in seconds of each function in `runs`.
 
-    They take turns, so that what else the machine does slows them alike. At least three rounds count.
+    After one warm-up round, the functions run in turn for `budget` seconds and at least three rounds. Interleaving
+    them makes other load on the machine affect all of them equally.
     """
     for run in runs:
         run()
     times: list[list[float]] = [[] for _ in runs]
     end = perf_counter() + budget
     while len(times[0]) < LEAST_TIMINGS or perf_counter() < end:
-        for run, mine in zip(runs, times, strict=True):
-            began = perf_counter()
+        for run, durations in zip(runs, times, strict=True):
+            start = perf_counter()
             run()
-            mine.append(perf_counter() - began)
-    return [statistics.median(mine) for mine in times]
+            durations.append(perf_counter() - start)
+    return [statistics.median(durations) for durations in times]
 
 
-def _operands(products: Products, batch: int, dtype: torch.dtype) -> list[tuple[Tensor, Tensor, Tensor, int]]:
-    """Left, right and result of each product, laid out as in training, and how often it is computed.
+def _allocate_operands(matmuls: Products, batch: int, dtype: torch.dtype) -> list[tuple[Tensor, Tensor, Tensor, int]]:
+    """Return the left operand, right operand, output and repeat count of each matmul, laid out as in training.
 
-    The windows of pictures come in blocks, for no convolution needs to have them all in memory.
+    Image patches are processed in blocks, because a convolution does not need all of them in memory at once.
     """
     kinds: list[dict[Kind, backends.Operands]] = []
-    times = []
-    for (inputs, outputs), places in zip(products.matrices, products.places or repeat(1), strict=False):
-        times.append(max(1, round(batch * places / _BLOCK)) if places > 1 else 1)
-        rows = batch * places // times[-1]
+    repeats = []
+    for (inputs, outputs), positions in zip(matmuls.matrices, matmuls.places or repeat(1), strict=False):
+        repeats.append(max(1, round(batch * positions / _PATCHES_PER_BLOCK)) if positions > 1 else 1)
+        rows = batch * positions // repeats[-1]
         kinds.append(dict(zip(get_args(Kind), backends.operands(rows, inputs, outputs, dtype), strict=True)))
-    return [(*kinds[number][kind], times[number]) for number, kind in products.calls]
+    return [(*kinds[number][kind], repeats[number]) for number, kind in matmuls.calls]
 
 
-_WITH_PRODUCTS = (nn.Linear, nn.Conv2d, PartialConvolution, LocallyConnected)
+_MATMUL_MODULES = (nn.Linear, nn.Conv2d, PartialConvolution, LocallyConnected)
 
 
 def of_layers(network: nn.Module, pixels: int) -> Products:
-    """Those of a gradient of `network`, which takes rows of so many `pixels`; of one example that goes through it."""
-    matrices, places = list[tuple[int, int]](), list[int]()
+    """Return the matmuls of one training step of `network`, by tracing one example with `pixels` input features."""
+    matrices, positions = list[tuple[int, int]](), list[int]()
 
-    def note(module: nn.Module, _inputs: object, output: Tensor) -> None:
-        weights, outputs, each = int(module.get_parameter("weight").numel()), output.shape[1], output[0, 0].numel()
-        own = isinstance(module, LocallyConnected)  # each place has weights of its own
-        matrices.append((weights // outputs // (each if own else 1), outputs))
-        places.append(each)
+    def record_shapes(module: nn.Module, _inputs: object, output: Tensor) -> None:
+        weights, outputs, n_positions = (
+            int(module.get_parameter("weight").numel()),
+            output.shape[1],
+            output[0, 0].numel(),
+        )
+        is_unshared = isinstance(module, LocallyConnected)  # each output position has separate weights
+        matrices.append((weights // outputs // (n_positions if is_unshared else 1), outputs))
+        positions.append(n_positions)
 
-    hooks = [module.register_forward_hook(note) for module in network.modules() if isinstance(module, _WITH_PRODUCTS)]
+    hooks = [
+        module.register_forward_hook(record_shapes)
+        for module in network.modules()
+        if isinstance(module, _MATMUL_MODULES)
+    ]
     with evaluating(network), torch.no_grad():
         network(next(network.parameters()).new_zeros(1, pixels))
     for hook in hooks:
         hook.remove()
-    return gradient(tuple(matrices), tuple(places))
+    return gradient(tuple(matrices), tuple(positions))
 
 
-# The speed of a run's tasks, and the part it is of what the machine's matrix products alone would allow.
-
-
-WORTH_SECONDS = 1.0  # of training, from where measuring a task's limit is worth its time
+WORTH_SECONDS = 1.0  # the matmul limit is measured only for tasks that trained at least this long
 
 
 @dataclass(frozen=True)
 class Work:
-    """What a task does over and over.
+    """The computation in each step of a training task.
 
     Attributes:
-        products: of one step of one worker.
-        batch: examples of that step.
-        processes: how many take steps at the same time.
+        products: Matmuls of one step on one worker.
+        batch: Number of examples in that step.
+        processes: Number of processes that compute steps concurrently.
     """
 
     products: Products
@@ -188,45 +202,51 @@ class Work:
     processes: int
 
     def limit(self, precision: Precision) -> float:
-        """Examples a second that the products alone would allow, if all processes were as fast as this one is now."""
+        """Measure the examples per second that the matmuls alone allow, if all processes are as fast as this one."""
         return self.processes * self.batch / step_seconds(self.products, self.batch, precision)
 
 
 def works(run: ResolvedRun, model: nn.Module, network: nn.Module | None) -> dict[str, Work]:
-    """The work of each task by its name. What a module of the user's own computes is not known: it has none.
+    """Return the computation per step of each training task, by task name.
+
+    The result is empty for a user-defined module, whose matmuls are unknown.
 
     Args:
-        run: whose tasks they are.
-        model: what is trained: a DBN, or another network.
-        network: what classifies: the fine-tuned copy of a DBN, or `model` itself; None for an unsupervised run.
+        run: The resolved run.
+        model: The trained model: a DBN or another network.
+        network: The supervised network: the fine-tuned copy of a DBN, `model` itself, or None for an unsupervised run.
     """
     plan = run.training.plan
     if isinstance(plan, Pretraining) and isinstance(model, DBN):
-        found = {
-            layer_name(number, rbm): _work(run, run.training, _of_layer(plan, rbm))
+        work_by_task = {
+            layer_name(number, rbm): _make_step_work(run, run.training, _pretraining_matmuls(plan, rbm))
             for number, rbm in enumerate(model.layers)
         }
         if network is not None and run.finetuning is not None:
-            found[FINE_TUNING] = _work(run, run.finetuning, back_propagation(_sizes(network)))
-        return found
+            work_by_task[FINE_TUNING] = _make_step_work(
+                run, run.finetuning, back_propagation(_get_layer_sizes(network))
+            )
+        return work_by_task
     if run.model.kind == "mlp":
-        return {TRAINING: _work(run, run.training, back_propagation(_sizes(model)))}
+        return {TRAINING: _make_step_work(run, run.training, back_propagation(_get_layer_sizes(model)))}
     if run.model.of_pictures:
-        return {TRAINING: _work(run, run.training, of_layers(model, run.dataset.train.width))}
+        return {TRAINING: _make_step_work(run, run.training, of_layers(model, run.dataset.train.width))}
     return {}
 
 
 def with_speeds(
-    tasks: Sequence[dict[str, Any]], works: Mapping[str, Work], precision: Precision
+    tasks: Sequence[dict[str, Any]], work_by_task: Mapping[str, Work], precision: Precision
 ) -> list[dict[str, Any]]:
-    """The tasks' summaries with their speeds; the limits are measured now, by this process."""
-    return [task | speed(task["examples"], task["seconds"], works.get(task["task"]), precision) for task in tasks]
+    """Return the task summaries with throughput metrics added. This process measures the matmul limits now."""
+    return [
+        task | speed(task["examples"], task["seconds"], work_by_task.get(task["task"]), precision) for task in tasks
+    ]
 
 
 def speed(examples: int, seconds: float, work: Work | None, precision: Precision) -> dict[str, float | None]:
-    """The speed of a task that used `examples` in `seconds`.
+    """Return the throughput metrics of a task that processed `examples` in `seconds`.
 
-    Figures that are not known are None: of a task without `work`, and the limit of one too short to measure it.
+    Unknown metrics are None. GFLOP/s requires `work`, and the matmul limit also requires a task that ran long enough.
     """
     rate = examples / seconds if seconds else None
     limit = work.limit(precision) if work and seconds >= WORTH_SECONDS else None
@@ -238,23 +258,23 @@ def speed(examples: int, seconds: float, work: Work | None, precision: Precision
     }
 
 
-def _of_layer(plan: Pretraining, rbm: RBM) -> Products:
+def _pretraining_matmuls(plan: Pretraining, rbm: RBM) -> Products:
     if plan.corruption is not None:
         return denoising(rbm.visible, rbm.hidden)
     return contrastive_divergence(rbm.visible, rbm.hidden, plan.k, persistent=plan.chains > 0)
 
 
-def _work(run: ResolvedRun, phase: Phase[Pretraining] | Phase[Supervision], products: Products) -> Work:
-    """What the workers of `phase` do, whose steps are of its batch size or a little less."""
+def _make_step_work(run: ResolvedRun, phase: Phase[Pretraining] | Phase[Supervision], matmuls: Products) -> Work:
+    """Return the computation per step in `phase`, using the actual batch size, which can be below the requested one."""
     examples, workers = len(run.dataset.train), phase.workers
     steps = steps_per_epoch(examples, workers, phase.batch)
     batch = -(-shard_length(examples, 0, workers) // (steps * phase.plan.accumulate))
     parallel = run.config.parallel
     return Work(
-        products, batch, min(workers * run.span, run.config.layout.processes) if parallel.world in PROCESSES else 1
+        matmuls, batch, min(workers * run.span, run.config.layout.processes) if parallel.world in PROCESSES else 1
     )
 
 
-def _sizes(network: nn.Module) -> list[int]:
+def _get_layer_sizes(network: nn.Module) -> list[int]:
     linear = [layer for layer in network.modules() if isinstance(layer, nn.Linear)]
     return [linear[0].in_features, *(layer.out_features for layer in linear)]

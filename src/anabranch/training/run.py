@@ -1,4 +1,4 @@
-"""A run, resolved once: everything that it is, decided and checked before it begins."""
+"""`ResolvedRun`, the validated description of a training run, and helpers for runs in which ranks can fail."""
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -32,38 +32,39 @@ C = TypeVar("C", bound=Communicator)
 T = TypeVar("T")
 
 
-def _nothing(_comm: Communicator, _model: nn.Module, _network: nn.Module | None, _summary: object) -> None:
-    """The end of a run that was asked for by options alone."""
+def _do_nothing(_comm: Communicator, _model: nn.Module, _network: nn.Module | None, _summary: object) -> None:
+    """Do nothing. This is the default `finished` hook of `UserObjects`."""
 
 
 @dataclass(frozen=True)
 class UserObjects:
-    """What a Python program gives as objects in place of options.
+    """Python objects that a caller passes for a run in addition to the options, such as a module or a loss.
 
     Attributes:
-        build: makes each rank's model.
-        loss: of a network, in place of its cross-entropy.
-        classifies: whether a network's largest output is the class.
-        finished: called on every rank at the end, with all that live, its model, what classifies in the end
-            (if anything does), and at rank 0 the summary.
-        metrics: further figures of the test part, by their names.
-        replicas: each rank's own module and loss, where ranks of one process have several; in place of `build`, `loss`.
-        strategy: the strategy object or class that `Config.user_strategy` describes.
-        class_weight: the weight of each class, by its name or label.
+        build: Function that builds each rank's model.
+        loss: Loss function to use instead of the network's cross-entropy.
+        classifies: Whether the index of the network's largest output is the predicted class.
+        finished: Hook that every rank calls at the end, with a communicator of the surviving ranks, its model, the
+            supervised network (or None), and the summary (None except on the leader).
+        metrics: Additional metrics to compute on the test set, by name.
+        replicas: A module and a loss for each rank, if one process runs several ranks. Overrides `build` and `loss`.
+        first_rank: The rank to which `replicas[0]` belongs.
+        strategy: The strategy object or class that `Config.user_strategy` describes.
+        class_weight: Weight of each class, by its name or label.
     """
 
     build: Build = build_model
     loss: Loss | None = None
     classifies: bool = True
-    finished: Callable[[Communicator, nn.Module, nn.Module | None, dict[str, Any] | None], None] = _nothing
+    finished: Callable[[Communicator, nn.Module, nn.Module | None, dict[str, Any] | None], None] = _do_nothing
     metrics: Mapping[str, Metric] = field(default_factory=dict)
     replicas: Sequence[tuple[nn.Module, Loss | None]] = ()
-    first_rank: int = 0  # whose the first of them is
+    first_rank: int = 0
     strategy: UserStrategy | None = None
     class_weight: Mapping[Any, float] | None = None
 
     def of(self, rank: int) -> "UserObjects":
-        """Those of one rank, where each has a module of its own."""
+        """Return the user objects for `rank`, with its own module and loss if `replicas` is set."""
         if not self.replicas:
             return self
         module, loss = self.replicas[rank - self.first_rank]
@@ -75,19 +76,21 @@ NO_OBJECTS = UserObjects()
 
 @dataclass(frozen=True, eq=False)
 class ResolvedRun:
-    """What is trained, on what, by whom and how. Who trains, simulates or sums it up asks no option again.
+    """A validated description of a training run, with a concrete value for every option.
+
+    Training, simulation and reporting all read their settings from this object.
 
     Attributes:
-        config: all options with nothing left open, as the run's folder keeps them.
-        dataset: the data; every rank has them all, and trains on its shard.
-        parts: what a program gave in place of options.
-        hosting: where the parameters are; None where every worker has its own.
-        threads: of each process.
-        numerics: in what it computes.
-        training: of each layer of a DBN, or of the whole of another model.
-        finetuning: of a DBN as a classifier, if it becomes one.
-        spare: whether this process is one worker, with more cores than threads.
-        dealt: the data in the order that gives each worker its classes, unless they are dealt at random.
+        config: The resolved options, as stored in the run directory.
+        dataset: The data. Every rank has access to the dataset, and trains on its own shard.
+        parts: Python objects that the caller passed, such as a module or a loss.
+        hosting: Placement of the shared parameters, or None if every worker has its own parameters.
+        threads: Number of torch threads per process.
+        numerics: Device, precision and matmul backend.
+        training: The first phase: layer-wise pretraining of a DBN, or supervised training of another model.
+        finetuning: The phase that fine-tunes a DBN as a classifier, if there is one.
+        spare: Whether this process has more cores than threads, and the backend is not simulated.
+        dealt: The dataset reordered so that the workers' shards follow `--partition`, or None for random shards.
     """
 
     config: Config
@@ -103,42 +106,42 @@ class ResolvedRun:
 
     @property
     def model(self) -> ModelDescription:
-        """What is trained, with its sizes."""
+        """The description of the model, including its layer sizes."""
         return self.config.model.description
 
     @property
     def workers(self) -> int:
-        """Ranks that learn."""
+        """The number of workers."""
         return self.config.parallel.workers
 
     @property
     def servers(self) -> int:
-        """Ranks that serve parameters; they come before the workers."""
+        """The number of parameter servers. Their ranks come before the workers' ranks."""
         return self.config.layout.servers
 
     @property
     def copied(self) -> bool:
-        """Whether shards have copies, so that servers may die."""
+        """Whether the parameter shards are replicated, so that the run survives the failure of a server."""
         return self.hosting is not None and self.hosting.copies > 1
 
     @property
     def span(self) -> int:
-        """Ranks of each worker, and of each server."""
+        """The model-parallel size: the number of ranks per worker and per parameter server."""
         return self.config.layout.span
 
     @property
     def serving(self) -> int:
-        """The ranks of the servers."""
+        """The total number of ranks that belong to parameter servers."""
         return self.servers * self.span
 
     @property
     def data_servers(self) -> int:
-        """Ranks that make minibatches for the workers; they come last."""
+        """The number of ranks that prepare minibatches for the workers. They are the last ranks."""
         return self.config.parallel.data_servers
 
     @property
     def ranks(self) -> int:
-        """All ranks."""
+        """The total number of ranks, including parameter servers and data servers."""
         return self.config.layout.ranks
 
     @property
@@ -148,51 +151,50 @@ class ResolvedRun:
 
     @property
     def one_node(self) -> str:
-        """The strategy whose workers need a memory that they share; nothing where none does."""
+        """The name of the run's strategy that requires shared memory, or "" if none does."""
         phases = (phase for phase in (self.training, self.finetuning) if phase and phase.entry.one_node)
         return next((phase.entry.name for phase in phases), "")
 
     def phase_of(self, task: str) -> Phase[Pretraining] | Phase[Supervision]:
-        """The one to which the task of that name belongs."""
+        """Return the training phase that contains the task named `task`."""
         return self.finetuning if task == plans.FINE_TUNING and self.finetuning else self.training
 
     def shared_out(self, network: nn.Module, inputs: tuple[int, ...], task: str) -> SplitPlan:
-        """How `network`, of the task of that name, is cut for the ranks of a worker."""
-        step = WORD if task == plans.FINE_TUNING else 1  # as the layers were cut that have the weights
+        """Plan how `network`, which `task` trains on inputs of shape `inputs`, is sharded across a worker's ranks."""
+        step = WORD if task == plans.FINE_TUNING else 1  # match the shard boundaries of the pretrained RBMs
         if self.phase_of(task).entry.parts is not None:
             return plan(network, inputs, self.span, "layers", alike=True)
         return plan(network, inputs, self.span, self.config.parallel.cut, step)
 
     @property
     def seed(self) -> int:
-        """Of everything."""
+        """The base seed from which all of the run's random seeds are derived."""
         return self.config.training.seed
 
     def classifier(self, dbn: DBN) -> nn.Sequential:
-        """What `dbn` is fine-tuned as."""
+        """Build the classifier for fine-tuning: the layers of `dbn` followed by a new output layer."""
         return with_classes(dbn, self.dataset.outputs, self.config.finetuning.finetune_dropout, self.seed)
 
     def written_to(self, folder: Path) -> "ResolvedRun":
-        """With its results there."""
+        """Return a copy of the run that writes its results to `folder`."""
         return replace(self, config=self.config.changed(out=str(folder)))
 
     def of(self, rank: int) -> "ResolvedRun":
-        """As this rank has it: with its own module, and its own strategy objects."""
+        """Return a copy of the run with separate module and strategy objects for `rank`."""
         finetuning = self.finetuning.own() if self.finetuning else None
         return replace(self, parts=self.parts.of(rank), training=self.training.own(), finetuning=finetuning)
 
 
 def living(run: ResolvedRun, comm: C, servers: int) -> C:
-    """Those of `comm` that live, where the others go on without the dead; else all. Its first ranks serve. Collective.
+    """Return a communicator of the surviving ranks, or `comm` if the run has no parameter servers. Collective.
 
-    Raises:
-        PeerLost: a rank is dead that the run cannot do without.
+    The first `servers` ranks of `comm` are servers. `PeerLost` is raised if a rank that the run needs has failed.
     """
     return survivors(comm, servers, copied=run.copied) if servers else comm
 
 
 def serving(run: ResolvedRun, alive: Communicator, comm: Communicator, servers: int) -> int:
-    """How many of the first `servers` ranks of `comm` are among those `alive`. Collective among these."""
+    """Count the surviving parameter servers among the first `servers` ranks of `comm`. Collective over `alive`."""
     if not (servers and run.copied):
         return servers
     count = torch.tensor(int(comm.rank < servers))
@@ -200,16 +202,17 @@ def serving(run: ResolvedRun, alive: Communicator, comm: Communicator, servers: 
     return int(count)
 
 
-def on_first(run: ResolvedRun, comm: Communicator, lead: Callable[[], None], work: Callable[[], T]) -> T | None:
-    """What `work` returns on the first rank; None elsewhere.
+def on_first(run: ResolvedRun, comm: Communicator, take_over: Callable[[], None], fn: Callable[[], T]) -> T | None:
+    """Call `fn` on the leader, and return its result there and None on other ranks.
 
-    Where that may die, it is the first living one, which is to `lead` from now on. Collective then.
+    With replicated servers rank 0 may have failed. The call is then collective, and the first surviving rank calls
+    `take_over` before `fn`.
     """
     if not run.copied:
-        return work() if comm.rank == 0 else None
+        return fn() if comm.rank == 0 else None
 
-    def leading() -> T:
-        lead()
-        return work()
+    def take_over_and_call() -> T:
+        take_over()
+        return fn()
 
-    return by_first(comm, leading)
+    return by_first(comm, take_over_and_call)

@@ -9,7 +9,7 @@
     model.safetensors    the trained model
 
 Importing this module does not import torch, so that `anabranch runs` and `anabranch report` start quickly. The methods
-that deal in a `Config` or a `Note` import them when they are called.
+that need `Config` or `DataRecord` import those classes when they are called.
 """
 
 import fcntl
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from anabranch.data import Note
     from anabranch.training.config.schema import Config
 
-_RESTORE = "restore it from a copy, or delete it, to leave out what it shows."
+_RESTORE = "Restore it from a backup, or delete it to continue without its contents."
 _STEP_PREFIX = '{"kind": "step"'
 _CHECKPOINT_PART = r"(state\.json|(model|rank-\d+)\.safetensors)"
 _CHECKPOINT_FILE = (
@@ -56,72 +56,72 @@ class RunDirectory:
 
     @property
     def config(self) -> Path:
-        """The resolved settings."""
+        """Path of the resolved settings."""
         return self.path / "config.toml"
 
     @property
     def environment(self) -> Path:
-        """Versions, machine and commit."""
+        """Path of the file that records the package versions, machine and git commit."""
         return self.path / "environment.json"
 
     @property
     def data(self) -> Path:
-        """Fingerprint and preprocessing of the data."""
+        """Path of the file that records the fingerprint and preprocessing of the data."""
         return self.path / "data.json"
 
     @property
     def cluster(self) -> Path:
-        """The simulated cluster, if `fit` was given one."""
+        """Path of the simulated cluster's description, which exists if `fit` was given a cluster."""
         return self.path / "cluster.toml"
 
     @property
     def steps(self) -> Path:
-        """The record of steps and epochs."""
+        """Path of the log of training steps and epochs."""
         return self.path / "steps.jsonl"
 
     @property
     def events(self) -> Path:
-        """The folder of TensorBoard event files."""
+        """Path of the directory of TensorBoard event files."""
         return self.path / "tensorboard"
 
     @property
     def checkpoints(self) -> Path:
-        """The folder of checkpoints."""
+        """Path of the directory of checkpoints."""
         return self.path / "checkpoints"
 
     @property
     def summary(self) -> Path:
-        """The results."""
+        """Path of the run's results, which exist once it has finished."""
         return self.path / "summary.json"
 
     @property
     def model(self) -> Path:
-        """The trained model."""
+        """Path of the trained model."""
         return self.path / "model.safetensors"
 
     @property
     def evaluation(self) -> Path:
-        """Metrics and mistakes on the held-out data."""
+        """Path of the file with the metrics and misclassified examples of the held-out data."""
         return self.path / "evaluation.json"
 
     @property
     def pictures(self) -> Path:
-        """Images for the report."""
+        """Path of the images for the HTML report."""
         return self.path / "pictures.safetensors"
 
     @property
     def report(self) -> Path:
-        """The HTML report."""
+        """Path of the HTML report."""
         return self.path / "report.html"
 
     @property
     def simulation(self) -> Path:
-        """Virtual-time measurements, if the run is part of a sweep."""
+        """Path of the simulated-time measurements, which exist if the run is part of a sweep over worker counts."""
         return self.path / "simulation.json"
 
     @property
     def own_paths(self) -> tuple[Path, ...]:
-        """Every file and folder that a run can write. Commands on a finished run must not replace them."""
+        """Paths of all files and directories that a run can write. Commands on a finished run must not replace them."""
         files = (self.config, self.steps, self.summary, self.model, self.environment, self.data, self.cluster)
         return (*files, self.events, self.checkpoints, self.evaluation, self.pictures, self.report, self.simulation)
 
@@ -156,13 +156,13 @@ class RunDirectory:
 
     def read_summary(self) -> dict[str, Any] | None:
         """Return the results, or None if the run has not finished."""
-        remedy = "delete it to compute it anew."
+        remedy = "Delete it and resume the run to recompute it."
         summary: dict[str, Any] | None = read_json(self.summary, remedy, keys=("tasks", "test_error", "seconds"))
         return summary
 
     def read_simulation(self) -> dict[str, Any] | None:
-        """Return the run's row in its sweep, or None if the simulation has not finished."""
-        row: dict[str, Any] | None = read_json(self.simulation, "delete its folder to run it again.", keys=())
+        """Return the run's simulated-time measurements, or None if the simulation has not finished."""
+        row: dict[str, Any] | None = read_json(self.simulation, "Delete its directory to repeat that run.", keys=())
         return row
 
     def read_data_note(self) -> "Note | None":
@@ -174,14 +174,14 @@ class RunDirectory:
         except FileNotFoundError:
             return None
         except (OSError, ValueError) as error:
-            raise unreadable_error(self.data, "delete it to take the data as they are.") from error
+            raise unreadable_error(self.data, "Delete it to use the data without checking them.") from error
 
     def read_record(self, *, steps: bool = False) -> Iterator[dict[str, Any]]:
-        """Yield the lines of `steps.jsonl`, as the function `read_record` does."""
+        """Yield the epoch and traffic entries of the run's `steps.jsonl`, and with `steps` the step entries too."""
         return read_record(self.steps, steps=steps)
 
     def read_epochs(self) -> list[dict[str, Any]]:
-        """Return the epoch lines of all tasks, in order."""
+        """Return the epoch entries of `steps.jsonl` for all tasks, in order."""
         return [line for line in self.read_record() if line["kind"] == "epoch"]
 
     def read_model(self) -> bytes:
@@ -189,7 +189,7 @@ class RunDirectory:
         try:
             return self.model.read_bytes()
         except OSError as error:
-            raise CheckpointError(f"{self.model} cannot be read: {error.strerror}; restore it from a copy.") from error
+            raise CheckpointError(f"Cannot read {self.model}: {error.strerror}. Restore it from a backup.") from error
 
     def find_newest_model(self) -> Path | None:
         """Return the model file of the newest checkpoint, or else the trained model, or None if neither exists."""
@@ -213,7 +213,9 @@ class RunDirectory:
         try:
             self.config.touch(exist_ok=False)
         except FileExistsError:
-            raise UsageError(f"another run has just begun in {self.path}: give each its own {flag('out')}.") from None
+            raise UsageError(
+                f"Another run has just started in {self.path}. Give each run its own {flag('out')} directory."
+            ) from None
         except OSError as error:
             raise storage_error(self.config, error) from error
         try:
@@ -224,7 +226,7 @@ class RunDirectory:
         write_json(self.environment, environment())
 
     def write_config(self, config: "Config") -> None:
-        """Store the settings."""
+        """Write the run's settings to `config.toml`."""
         from anabranch.training.config.tables import tables
 
         write_text(self.config, tomli_w.dumps(tables(config)))
@@ -251,7 +253,10 @@ class RunDirectory:
         if not existing:
             return
         if not (self.config.exists() and self.environment.exists()):
-            raise UsageError(f"{existing[0]} is not of a run, and is not overwritten: choose another {flag('out')}.")
+            raise UsageError(
+                f"Cannot overwrite {existing[0]}, because it does not belong to a training run. Choose another "
+                f"{flag('out')} directory."
+            )
         with self.lock():
             for path in reversed(existing):
                 if path.is_dir() and not path.is_symlink():
@@ -259,22 +264,22 @@ class RunDirectory:
                 else:
                     path.unlink()
         if remaining := sorted(path.name for path in self.path.glob("[!.]*")):
-            notice(f"{self.path} keeps what the new run does not write: {', '.join(remaining)}.")
+            notice(f"Kept files in {self.path} that do not belong to the overwritten run: {', '.join(remaining)}.")
 
     def check_free(self) -> None:
-        """Refuse a non-empty directory for a new run. Call this before loading data, which can take long."""
+        """Raise unless the directory is empty or does not exist. Call this before loading data, which can be slow."""
         if self.path.exists() and (not self.path.is_dir() or any(self.path.iterdir())):
             raise UsageError(
-                f"{self.path} exists and is not empty: choose another {flag('out')}, or go on with it by "
+                f"{self.path} exists and is not empty. Choose another {flag('out')} directory, or resume the run with "
                 f"{flag('resume', self.path)}."
             )
 
     def check_no_run(self) -> None:
-        """Refuse a file, or the directory of a training run, as the output directory of another command."""
+        """Raise if the path is a file or holds a training run, so that another command cannot use it for output."""
         if self.path.exists() and not self.path.is_dir():
-            raise UsageError(f"{self.path} is no folder, and the results want one: give another {flag('out')}.")
+            raise UsageError(f"The output path {self.path} is not a directory. Choose another {flag('out')}.")
         if self.config.exists():
-            raise UsageError(f"{self.path} holds a run of anabranch train: give another {flag('out')}.")
+            raise UsageError(f"{self.path} already contains a training run. Choose another {flag('out')} directory.")
 
     # Locking
 
@@ -286,7 +291,7 @@ class RunDirectory:
                 fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError as error:
                 raise UsageError(
-                    f"another process is training in {self.path}: wait for it, or stop it before you resume its run."
+                    f"Another process is training in {self.path}. Wait for it to finish, or stop it before resuming."
                 ) from error
             except OSError:
                 pass  # a network file system without locks
@@ -294,7 +299,7 @@ class RunDirectory:
 
     @contextmanager
     def try_shared_lock(self) -> Iterator[bool | None]:
-        """Try to keep training out of the directory. This needs no write permission.
+        """Try to take a shared lock, which prevents training in the directory. This needs no write permission.
 
         Yields:
             True on success, False if a process is training here, and None if the file cannot be locked at all.
@@ -308,7 +313,7 @@ class RunDirectory:
             yield acquired
 
     def is_locked(self) -> bool:
-        """Return whether a process is training here."""
+        """Return whether a process is training in this directory."""
         with self.try_shared_lock() as acquired:
             return acquired is False
 
@@ -321,32 +326,32 @@ class SweepDirectory:
 
     @property
     def results(self) -> Path:
-        """One row for each worker count that has finished."""
+        """Path of the sweep's results, with one row for each worker count that has finished."""
         return self.path / "sweep.json"
 
     @property
     def conditions(self) -> Path:
-        """Settings that affect virtual time and must not change on resuming."""
+        """Path of the settings that affect simulated time and must not change on resuming."""
         return self.path / "simulation.json"
 
     @property
     def options(self) -> Path:
-        """The training options. A timing-only sweep has no run directories to read them from."""
+        """Path of the training options. A timing-only sweep has no run directories to read them from."""
         return self.path / "options.toml"
 
     @property
     def cluster(self) -> Path:
-        """The description of the simulated cluster."""
+        """Path of the simulated cluster's description."""
         return RunDirectory(self.path).cluster
 
     @property
     def environment(self) -> Path:
-        """Versions, machine and commit."""
+        """Path of the file that records the package versions, machine and git commit."""
         return RunDirectory(self.path).environment
 
     @property
     def trace(self) -> Path:
-        """The timeline of one run, in Perfetto's format."""
+        """Path of the timeline of one run, in Perfetto's format."""
         return self.path / "trace.json"
 
     def get_run(self, workers: int) -> RunDirectory:
@@ -409,9 +414,9 @@ def read_json(path: Path, remedy: str = _RESTORE, *, keys: tuple[str, ...] | Non
     """Return the content of a stored JSON file, or None if it does not exist.
 
     Args:
-        path: the file.
-        remedy: the advice in the `CheckpointError` that a damaged file raises.
-        keys: if given, the file counts as damaged unless it holds an object with these keys.
+        path: Path of the file.
+        remedy: Advice to include in the `CheckpointError` that is raised if the file is damaged.
+        keys: Required keys. If given, the file counts as damaged unless it holds an object with all of them.
     """
     try:
         content = json.loads(path.read_text(encoding="utf-8"))
@@ -435,5 +440,5 @@ def read_toml(path: Path) -> dict[str, Any]:
 
 
 def unreadable_error(path: Path, remedy: str = _RESTORE) -> CheckpointError:
-    """Return the error for a stored file that is damaged."""
-    return CheckpointError(f"{path} cannot be read: {remedy}")
+    """Return the error for a missing or damaged stored file. `remedy` is a sentence of advice."""
+    return CheckpointError(f"Cannot read {path}. {remedy[:1].upper()}{remedy[1:]}")

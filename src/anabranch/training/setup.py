@@ -1,4 +1,4 @@
-"""Resolution of a run and creation of its folder, with the same result on every rank."""
+"""Resolution of a run's options and creation of its run directory, with the same result on every rank."""
 
 import json
 from collections.abc import Callable
@@ -26,46 +26,48 @@ Folder = TypeVar("Folder", bound=RunDirectory | None)
 def set_up(
     config: Config,
     comm: Communicator | None,
-    resolved: Callable[[Config], ResolvedRun],
-    folder_of: Callable[[ResolvedRun], Folder],
+    resolve_run: Callable[[Config], ResolvedRun],
+    open_folder: Callable[[ResolvedRun], Folder],
     expected_error: type[Exception] = Exception,
 ) -> tuple[ResolvedRun, Folder]:
-    """The run and its folder, on every rank. Collective.
+    """Resolve the run and open its run directory on every rank. Collective.
 
-    First by the first rank alone, which may have to download the data, decides dtype and device, and makes the folder.
+    Rank 0 goes first, because it may have to download the data. It also chooses the dtype, device and matmul backend
+    for all ranks, and creates the directory.
 
     Args:
-        config: all options, their world decided.
-        comm: of all ranks; None where this process holds them all.
-        resolved: loads the data, and resolves the run.
-        folder_of: makes the run's folder, or finds it, if it has one.
-        expected_error: type of the exceptions that are raised on all ranks if one rank raises them.
-
-    Raises:
-        Exception: as `agreed`.
+        config: The options, with the backend already resolved.
+        comm: Communicator of all ranks, or None if this process runs all of them.
+        resolve_run: Function that loads the data and resolves the run.
+        open_folder: Function that creates or reopens the run directory, or returns None if the run has none.
+        expected_error: Type of the exceptions that cause an error on all ranks if one rank raises them.
     """
 
     def with_folder(run: ResolvedRun) -> tuple[ResolvedRun, Folder]:
-        if (folder := folder_of(run)) is not None:
+        if (folder := open_folder(run)) is not None:
             update_time_limit(folder, run.config.run.max_seconds)
         return run, folder
 
     if comm is None:
-        return with_folder(resolved(config))
+        return with_folder(resolve_run(config))
     check_same_options(config, comm)
     config = _with_common_dtype(with_server(config, comm), comm)
-    first = agreed(comm, lambda: None if comm.rank else resolved(config), expected_error)
+    leader_run = agreed(comm, lambda: None if comm.rank else resolve_run(config), expected_error)
     if config.training.products == "auto":
-        products = share_products(comm, first.numerics.products if first else "")
-        if first and products != first.numerics.products:
-            logger.info(f"matrix products: {products}, because a rank has no fused multiply-add")
-            numerics = replace(first.numerics, products=products)
-            first = replace(first, config=first.config.changed(products=products), numerics=numerics)
-    ready = agreed(comm, lambda: with_folder(first) if first else None, expected_error)
-    decided, path = json.loads(share_text(comm, json.dumps(_decisions(*ready) if ready else None)))
+        products = share_products(comm, leader_run.numerics.products if leader_run else "")
+        if leader_run and products != leader_run.numerics.products:
+            logger.info(f"matmul backend: {products}, because one rank's CPU lacks fused multiply-add")
+            numerics = replace(leader_run.numerics, products=products)
+            leader_run = replace(leader_run, config=leader_run.config.changed(products=products), numerics=numerics)
+    leader_result = agreed(comm, lambda: with_folder(leader_run) if leader_run else None, expected_error)
+    choices, path = json.loads(
+        share_text(comm, json.dumps(_get_leader_choices(*leader_result) if leader_result else None))
+    )
     if path is not None:
         check_shared(Path(path), comm)
-    run = agreed(comm, lambda: ready[0] if ready else resolved(config.changed(**decided)), expected_error)
+    run = agreed(
+        comm, lambda: leader_result[0] if leader_result else resolve_run(config.changed(**choices)), expected_error
+    )
     return run, cast(Folder, None if path is None else RunDirectory(Path(path)))
 
 
@@ -96,14 +98,14 @@ def _with_common_dtype(config: Config, comm: Communicator) -> Config:
     return config.changed(dtype="float32")
 
 
-def _decisions(run: ResolvedRun, folder: RunDirectory | None) -> tuple[dict[str, str], str | None]:
-    """What was measured or found on the first rank's machine, and where the run's folder is."""
-    decided = {name: run.config[name] for name in ("dtype", "device", "products")}
-    return decided, None if folder is None else str(folder.path)
+def _get_leader_choices(run: ResolvedRun, folder: RunDirectory | None) -> tuple[dict[str, str], str | None]:
+    """Return the machine-dependent options that rank 0 has resolved, and the path of the run directory."""
+    choices = {name: run.config[name] for name in ("dtype", "device", "products")}
+    return choices, None if folder is None else str(folder.path)
 
 
 def open_run_directory(run: ResolvedRun, *, resume: bool, overwrite: bool = False) -> RunDirectory:
-    """Create or reopen the directory of `run`, and tell the launcher and the user about it."""
+    """Create or reopen the run directory, report it to the launcher, and log how to stop the run."""
     folder = RunDirectory(Path(run.config.run.out or claim_run_path(run.config)))
     if resume:
         tell_moved(folder, run.config)
@@ -111,6 +113,6 @@ def open_run_directory(run: ResolvedRun, *, resume: bool, overwrite: bool = Fals
     else:
         folder.create(run.config, overwrite=overwrite)
     tell_folder(folder.path)
-    if stopping := how_to_stop():
-        logger.info(stopping)
+    if stop_advice := how_to_stop():
+        logger.info(stop_advice)
     return folder

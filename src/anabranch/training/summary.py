@@ -1,4 +1,4 @@
-"""The results of a run: `model.safetensors`, `summary.json`, and the few lines that a person reads at the end."""
+"""The results of a run: `model.safetensors`, `summary.json`, and the closing lines that are printed for the user."""
 
 import hashlib
 import json
@@ -36,25 +36,25 @@ def write_results(
     metrics: dict[str, float | None] | None = None,
     scores: dict[str, Any] | None = None,
 ) -> dict[str, Any]:
-    """Write `model.safetensors` and `summary.json`, if there is a folder for them; return the summary.
+    """Build and return the run's summary. If `folder` is given, also write `model.safetensors` and `summary.json`.
 
     Args:
-        folder: of the run.
-        config: all options, resolved.
-        hosting: where the parameters were; None where every worker had its own.
-        model: what was trained: a DBN, or another network.
-        network: what classifies: the fine-tuned copy of a DBN, or `model` itself; None for an unsupervised run.
-        tasks: summaries of the tasks, with their speeds.
-        test_error: a fraction, or None without labels.
-        process_seconds: how long this process has run, evaluation included.
-        earlier_seconds: of the tasks' seconds those of processes before this one, of a run that was resumed.
-        preparation: how the data were read, if that is known.
-        metrics: further figures of the test part, if any were asked for.
-        scores: of the test part beside the error, as the summary names them.
+        folder: The run directory, or None to write nothing.
+        config: The resolved options.
+        hosting: Placement of the shared parameters, or None if every worker had its own parameters.
+        model: The trained model: a DBN or another network.
+        network: The supervised network: the fine-tuned copy of a DBN, `model` itself, or None for an unsupervised run.
+        tasks: Summary of each training task, including its throughput.
+        test_error: Test error as a fraction, or None without labels.
+        process_seconds: Running time of this process, including evaluation.
+        earlier_seconds: Training time spent before the run was resumed. The tasks' times include it.
+        preparation: Description of how the data were read and preprocessed, if known.
+        metrics: Additional test metrics that the user requested.
+        scores: Built-in test metrics other than the error, by their keys in the summary.
     """
     tensors = {
         prefix + name: tensor
-        for prefix, module in _prefixes(model, network).items()
+        for prefix, module in _get_modules_by_prefix(model, network).items()
         for name, tensor in state_tensors(module).items()
     }
     metadata = {"model": config.model.model, "units": config.model.units, "anabranch": __version__}
@@ -111,25 +111,27 @@ def restore_finished(
     try:
         summary = json.loads(folder.summary.read_text(encoding="utf-8"))
         tensors = tensors_from(folder.model.read_bytes(), folder.model)
-        stored, now = ([(task["task"], task["examples"]) for task in each] for each in (summary["tasks"], tasks))
-        if stored != now or weights_sha256(tensors) != summary["weights_sha256"]:
+        stored, current = (
+            [(task["task"], task["examples"]) for task in task_list] for task_list in (summary["tasks"], tasks)
+        )
+        if stored != current or weights_sha256(tensors) != summary["weights_sha256"]:
             return
     except (OSError, ValueError, KeyError, TypeError, CheckpointError):
         return  # there are no results yet, or they are damaged and will be written again
-    for prefix, module in _prefixes(model, network).items():
+    for prefix, module in _get_modules_by_prefix(model, network).items():
         load_state_tensors(
             module, {name.removeprefix(prefix): x for name, x in tensors.items() if name.startswith(prefix)}
         )
 
 
-def _prefixes(model: nn.Module, network: nn.Module | None) -> dict[str, nn.Module]:
-    """Return the modules in `model.safetensors` by the prefixes of their tensors' names."""
+def _get_modules_by_prefix(model: nn.Module, network: nn.Module | None) -> dict[str, nn.Module]:
+    """Map each tensor name prefix in `model.safetensors` to the module that is stored under it."""
     modules = {"dbn." if isinstance(model, DBN) else "network.": model}
     return modules if network is None else modules | {"network.": network}
 
 
 def weights_sha256(tensors: dict[str, Tensor]) -> str:
-    """One hash over the bytes of all tensors, in the order of their names."""
+    """Return the SHA-256 hash of the names and bytes of all tensors, sorted by name."""
     digest = hashlib.sha256()
     for name in sorted(tensors):
         digest.update(name.encode())
@@ -138,21 +140,21 @@ def weights_sha256(tensors: dict[str, Tensor]) -> str:
 
 
 def sentences(summary: dict[str, Any], folder: RunDirectory) -> list[str]:
-    """What a person wants to know at the end."""
+    """Format the lines that are printed at the end of a run: losses, throughput, setup and output files."""
     lines = []
     for task in summary["tasks"]:
-        reached = f"{task['quantity']} {task['error']:.4g}"
-        kept = f", weights of epoch {task['kept_epoch']} kept" if "kept_epoch" in task else ""
-        figures = f"{counted(task['epochs'], 'epoch')}, {reached}, {task['seconds']:.1f} s{kept}"
-        lines.append(f"  {task['task']:<22} {figures}")
+        final_loss = f"{task['quantity']} {task['error']:.4g}"
+        best_epoch_text = f", kept epoch {task['kept_epoch']}" if "kept_epoch" in task else ""
+        task_text = f"{counted(task['epochs'], 'epoch')}, {final_loss}, {task['seconds']:.1f} s{best_epoch_text}"
+        lines.append(f"  {task['task']:<22} {task_text}")
     lines += [f"  {task['task']:<22} {task['remark']}" for task in summary["tasks"] if task.get("remark")]
     rate = summary["samples_per_second"] or 0.0
     lines.append(f"{summary['seconds']:.1f} s of training, {rate:,.0f} samples/s")
-    lines += [f"  {task['task']:<22} {_speed(task)}" for task in summary["tasks"]]
-    lines += [line for task in summary["tasks"] for line in _figures(task)]
-    lines += [line for task in summary["tasks"] for line in _traffic(task)]
+    lines += [f"  {task['task']:<22} {_format_speed(task)}" for task in summary["tasks"]]
+    lines += [line for task in summary["tasks"] for line in _format_strategy_metrics(task)]
+    lines += [line for task in summary["tasks"] for line in _format_traffic(task)]
     every = f" every {summary['every']} steps" if summary["every"] else ""
-    staff = describe_ranks(
+    ranks_text = describe_ranks(
         summary["workers"],
         summary["servers"],
         summary["world"],
@@ -162,10 +164,13 @@ def sentences(summary: dict[str, Any], folder: RunDirectory) -> list[str]:
         summary.get("processes"),
     )
     compressed = f", compressed ({summary['compress']})" if summary.get("compress") else ""
-    then = f", then {summary['finetune_strategy']}" if summary.get("finetune_strategy") else ""
-    lines.append(f"{summary['strategy']}{every}{compressed}{then}, {staff}")
-    if found := summary.get("likelihood"):
-        lines += [*wrapped(found["says"], COLUMNS), *(one for one in likelihood_lines(found) if one != answer(summary))]
+    finetuning_text = f", fine-tuned with {summary['finetune_strategy']}" if summary.get("finetune_strategy") else ""
+    lines.append(f"{summary['strategy']}{every}{compressed}{finetuning_text}, {ranks_text}")
+    if likelihood := summary.get("likelihood"):
+        lines += [
+            *wrapped(likelihood["says"], COLUMNS),
+            *(text for text in likelihood_lines(likelihood) if text != answer(summary)),
+        ]
     lines.append(f"results in {folder.path}:")
     lines.append("  summary.json, model.safetensors, steps.jsonl, config.toml, checkpoints/")
     lines.append(f"  tensorboard/ (tensorboard --logdir {quoted(folder.path)})" if folder.events.is_dir() else "")
@@ -173,13 +178,13 @@ def sentences(summary: dict[str, Any], folder: RunDirectory) -> list[str]:
 
 
 def answer(summary: dict[str, Any]) -> str:
-    """How good the model is; nothing where it predicts nothing."""
-    part, error = summary.get("measured_on", "test"), summary["test_error"]
+    """Format the run's main result, such as "test error 5.82%". Return "" if the model was not evaluated."""
+    split, error = summary.get("measured_on", "test"), summary["test_error"]
     if "regression" in summary:
-        return f"{part} {regression_text(summary['regression'])}"
+        return f"{split} {regression_text(summary['regression'])}"
     if error is None and "likelihood" in summary:
         return likelihood_lines(summary["likelihood"])[-1]
-    return "" if error is None else f"{part} error {100 * error:.2f} %"
+    return "" if error is None else f"{split} error {100 * error:.2f}%"
 
 
 def describe_ranks(
@@ -191,50 +196,62 @@ def describe_ranks(
     data_servers: int = 0,
     processes: int | None = None,
 ) -> str:
-    """For example '2 workers, simulated world, 1 thread', '2 workers, 1 server, mpi world, 1 thread a process'."""
-    each = " a process" if world in PROCESSES else ""
-    serving = f", {counted(servers, 'server')}" if servers else ""
-    serving += f" of {split} ranks" if split > 1 else ""
-    serving += f", {counted(data_servers, 'data server')}" if data_servers else ""
-    serving += f" on {processes} process{'es' * (processes > 1)}" if processes else ""
-    return f"{counted(workers, 'worker')}{serving}, {world} world, {counted(threads, 'thread')}{each}"
+    """Describe a run's ranks and backend, such as "2 workers, 1 server, mpi backend, 1 thread per process"."""
+    per_process = " per process" if world in PROCESSES else ""
+    details = f", {counted(servers, 'server')}" if servers else ""
+    details += f" of {split} ranks" if split > 1 else ""
+    details += f", {counted(data_servers, 'data server')}" if data_servers else ""
+    details += f" on {processes} process{'es' * (processes > 1)}" if processes else ""
+    return f"{counted(workers, 'worker')}{details}, {world} backend, {counted(threads, 'thread')}{per_process}"
 
 
-def _figures(task: dict[str, Any]) -> list[str]:
-    """What the strategy tells of the last epoch, a line each; what was left out is told of all epochs below."""
-    figures = {name: x for name, x in task.get("figures", {}).items() if name != LEFT_OUT}
-    shown = {name: format(x, "," if isinstance(x, int) else ".3g") for name, x in figures.items()}
-    return [f"  {task['task']:<22} {name} {text}" for name, text in shown.items()]
+def _format_strategy_metrics(task: dict[str, Any]) -> list[str]:
+    """Format the strategy's metrics of the last epoch, one per line. `_format_traffic` reports skipped examples."""
+    metrics = {name: x for name, x in task.get("figures", {}).items() if name != LEFT_OUT}
+    formatted = {name: format(x, "," if isinstance(x, int) else ".3g") for name, x in metrics.items()}
+    return [f"  {task['task']:<22} {name} {text}" for name, text in formatted.items()]
 
 
-def _traffic(task: dict[str, Any]) -> list[str]:
-    """What a person wants to know of a task whose workers went at their own pace, a line each."""
-    books = task.get("traffic")
-    if not books:
+def _format_traffic(task: dict[str, Any]) -> list[str]:
+    """Format the staleness, traffic and example counts of an asynchronous task. Other tasks give no lines."""
+    traffic = task.get("traffic")
+    if not traffic:
         return []
-    used, mean, most = books["examples"], books["mean_staleness"], max(map(int, books["staleness"]), default=0)
-    lines = [f"{books['pushes']:,} pushes, {mean or 0:.2f} versions late on average, at most {most}"]
-    if books["pushes_per_second"]:
-        rates = f"{books['fetches_per_second']:,.0f} fetches/s, {books['pushes_per_second']:,.0f} pushes/s"
-        lines.append(f"{rates}, {books['bytes_per_second'] / 1e6:,.0f} MB/s, workers waited {books['waiting']:.1%}")
-    lines.append(f"{used['computed']:,} examples computed, {used['applied']:,} applied{_losses(books)}")
-    if "left_out" in used:
-        lines.append(f"{used['left_out']:,} left out of all epochs, which a quorum ended")
+    examples, mean, maximum = (
+        traffic["examples"],
+        traffic["mean_staleness"],
+        max(map(int, traffic["staleness"]), default=0),
+    )
+    lines = [f"{traffic['pushes']:,} pushes, mean staleness {mean or 0:.2f}, maximum {maximum}"]
+    if traffic["pushes_per_second"]:
+        rates = f"{traffic['fetches_per_second']:,.0f} fetches/s, {traffic['pushes_per_second']:,.0f} pushes/s"
+        lines.append(f"{rates}, {traffic['bytes_per_second'] / 1e6:,.0f} MB/s")
+        lines.append(f"workers waited {traffic['waiting']:.1%} of the time")
+    lines.append(f"{examples['computed']:,} examples computed, {examples['applied']:,} applied{_losses(traffic)}")
+    if "left_out" in examples:
+        lines.append(f"{examples['left_out']:,} skipped because a quorum ended epochs early")
     return [f"  {task['task']:<22} {line}" for line in lines]
 
 
-def _losses(books: dict[str, Any]) -> str:
-    """What died, what went with it, and what was handed out twice therefore, or for being late."""
-    dead, lost, copied = books["dead_workers"], books["examples"]["lost"], books.get("copied_portions", 0)
-    names, servers = f"worker {', '.join(map(str, dead))}", ", ".join(map(str, books.get("dead_servers", [])))
-    parts = [f"{lost:,} lost with {names}" if lost else f"{names} died" if dead else ""]
-    parts.append(f"server {servers} died" if servers else "")
-    parts.append(f"{counted(copied, 'portion')} handed out twice" if copied else "")
+def _losses(traffic: dict[str, Any]) -> str:
+    """Describe failed ranks, examples lost with them, and work that was reassigned after a failure or delay."""
+    failed_workers, lost, reassigned = (
+        traffic["dead_workers"],
+        traffic["examples"]["lost"],
+        traffic.get("copied_portions", 0),
+    )
+    names, servers = (
+        f"worker {', '.join(map(str, failed_workers))}",
+        ", ".join(map(str, traffic.get("dead_servers", []))),
+    )
+    parts = [f"{lost:,} lost when {names} failed" if lost else f"{names} failed" if failed_workers else ""]
+    parts.append(f"server {servers} failed" if servers else "")
+    parts.append(f"{counted(reassigned, 'portion')} assigned twice" if reassigned else "")
     return "".join(f", {part}" for part in parts if part)
 
 
-def _speed(task: dict[str, Any]) -> str:
+def _format_speed(task: dict[str, Any]) -> str:
     rate, fraction = f"{task['samples_per_second'] or 0.0:,.0f} samples/s", task["fraction_of_limit"]
-    if fraction is not None and fraction > 1:  # zeros were skipped
-        return f"{rate}, {fraction:.2f} times dense matrix products"
-    return rate if fraction is None else f"{rate}, {fraction:.2f} of the matrix products' limit"
+    if fraction is not None and fraction > 1:  # the kernels skipped zeros
+        return f"{rate}, {fraction:.2f}x dense matmul speed"
+    return rate if fraction is None else f"{rate}, {fraction:.0%} of peak matmul speed"

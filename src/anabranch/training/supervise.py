@@ -1,7 +1,7 @@
-"""Supervised training: a strategy's run of back-propagation, through a network of any kind.
+"""Supervised training of any network by back-propagation, under a training strategy.
 
-The criterion that ends it watches the mean loss, or the RMS error of all training examples, as De Filippo De Grazia,
-Stoianov & Zorzi 2012 did.
+The stopping criterion monitors the mean training loss, the validation loss, or the RMS error over all training
+examples, as in De Filippo De Grazia, Stoianov & Zorzi 2012.
 """
 
 import math
@@ -23,30 +23,30 @@ from anabranch.strategies import Journal, Shard, Staged, Stopping, Strategy, Tas
 from anabranch.strategies.monitor import Watch
 from anabranch.strategies.task import Measure
 
-_STREAM = int.from_bytes(b"superv")
+_SUPERVISED_SEED_TAG = int.from_bytes(b"superv")
 RMS_ERROR = "RMS error"
 
 
 @dataclass(frozen=True)
 class Supervision:
-    """How a network is trained.
+    """Settings for the supervised training of a network.
 
     Attributes:
-        strategy: of the training.
-        stopping: when it ends.
-        outputs: what the network's outputs are.
-        penalty: L2 penalty on the weights, as in `Penalised`.
-        precision: of the arithmetic.
-        seed: of the noise.
-        by_error: whether `stopping` watches the RMS error of all examples; else the mean loss of the epoch.
-        loss: in place of the outputs' cross-entropy.
-        validation: examples whose loss `stopping` watches in place of that of training.
-        keep_best: whether the weights of the epoch with the lowest of those losses remain.
-        accumulate: minibatches of an update.
-        watch: finds what is to be said of an epoch's loss.
-        freezable: whether the network is the user's, so that a callback may freeze its layers.
-        uneven_shards: whether the workers' examples may come from different distributions.
-        max_batch: as `Examples.max_batch`, for the RMS error.
+        strategy: Training strategy.
+        stopping: Stopping criterion.
+        outputs: Type of the output layer, which determines the default loss.
+        penalty: L2 penalty on the weights (see `Penalised`).
+        precision: Floating-point precision of the computation.
+        seed: Seed for random operations such as dropout.
+        by_error: Whether `stopping` monitors the RMS error over all examples instead of the epoch's mean loss.
+        loss: Loss function to use instead of the default for `outputs`.
+        validation: Validation set. If given, `stopping` monitors its loss instead of the training loss.
+        keep_best: Whether to keep the weights of the epoch with the lowest monitored loss.
+        accumulate: Number of minibatches accumulated per update.
+        watch: Check that inspects each epoch's loss and can warn about it.
+        freezable: Whether the network is user-defined, so that a callback may freeze its layers.
+        uneven_shards: Whether the workers' examples may come from different distributions.
+        max_batch: Maximum batch size for computing the RMS error (see `Examples.max_batch`).
     """
 
     strategy: Strategy
@@ -66,7 +66,7 @@ class Supervision:
     max_batch: int | None = None
 
     def weighted(self) -> "Supervision":
-        """For labels `with_weights`: the criterion watches the weighted loss."""
+        """Return a copy of the settings that trains on and monitors the loss weighted by sample weights."""
         return replace(self, loss=partial(weighted_loss, self.outputs), by_error=False, watch=None)
 
 
@@ -77,19 +77,17 @@ def supervise(
     comm: Communicator,
     journal: Journal,
     name: str,
-    staged: Staged = as_it_is,
+    wrap_objective: Staged = as_it_is,
     held_out: Measure | None = None,
 ) -> int | None:
-    """Train `network` in place, in a task of this name. Every rank calls it with its own shard and an equal `network`.
+    """Train `network` in place on labeled data, as the task called `name`.
 
-    The epoch whose weights remain is returned, counted from 0; None where they are the last ones.
+    Every rank calls this function with its own shard and an identical `network`. `wrap_objective` is applied to the
+    network's objective before training. If `held_out` is given, the stopping criterion monitors the validation error
+    that it computes.
 
-    What is trained is `staged` of the network's objective. Where `held_out` measures the error of examples that are not
-    trained on, the criterion watches that.
-
-    Raises:
-        DivergedError: the loss or the weights are no longer finite.
-        Interrupted: a signal came; a checkpoint was written.
+    Returns:
+        The index (from 0) of the epoch whose weights were restored, or None if the final weights were kept.
     """
     objective = back_propagation(
         network,
@@ -101,9 +99,9 @@ def supervise(
     )
     if plan.accumulate > 1:
         objective = Accumulated(objective, plan.accumulate)
-    measure, quantity = (held_out, "validation error") if held_out else _watched(network, plan, shard)
+    measure, quantity = (held_out, "validation error") if held_out else _choose_monitored_metric(network, plan, shard)
     task = Task(
-        staged(objective, name, comm),
+        wrap_objective(objective, name, comm),
         shard,
         plan.stopping,
         seed=supervised_seed(plan.seed, shard.rank),
@@ -125,8 +123,8 @@ def supervise(
     return task.best_epoch
 
 
-def _watched(network: nn.Module, plan: Supervision, shard: Shard) -> tuple[Measure | None, str]:
-    """The error by which `plan` ends the training, or chooses an epoch, and what it is called."""
+def _choose_monitored_metric(network: nn.Module, plan: Supervision, shard: Shard) -> tuple[Measure | None, str]:
+    """Return the function that computes the metric for early stopping (None for the training loss), and its name."""
     if plan.validation is not None:
         return partial(_validation_loss, network, plan, plan.validation, shard), "validation loss"
     if plan.by_error:
@@ -135,21 +133,25 @@ def _watched(network: nn.Module, plan: Supervision, shard: Shard) -> tuple[Measu
 
 
 def _validation_loss(network: nn.Module, plan: Supervision, examples: Examples, shard: Shard) -> tuple[float, int]:
-    """This rank's part of it: each its share; the first all where workers differ in buffers, for its own remain."""
-    whole = [cell.module for cell in network.plan.cells] if isinstance(network, SplitNetwork) else [network]
-    count, alone = len(examples), any(next(module.buffers(), None) is not None for module in whole)
-    rows = torch.arange(count) if alone else torch.arange(shard.rank, count, shard.size)
-    if not len(rows) or (alone and shard.rank):
+    """Return the summed loss and the number of examples for this rank's share of the validation set.
+
+    If the network has buffers, the first worker evaluates all examples. Buffers differ between workers, and the final
+    model keeps the first worker's.
+    """
+    modules = [cell.module for cell in network.plan.cells] if isinstance(network, SplitNetwork) else [network]
+    count, has_buffers = len(examples), any(next(module.buffers(), None) is not None for module in modules)
+    rows = torch.arange(count) if has_buffers else torch.arange(shard.rank, count, shard.size)
+    if not len(rows) or (has_buffers and shard.rank):
         return 0.0, 0
-    own = LOSSES[plan.outputs] if plan.loss is None else plan.loss  # a module with a length may count as false
+    loss_fn = LOSSES[plan.outputs] if plan.loss is None else plan.loss  # not `or`: a module with `__len__` can be falsy
     device = next(network.parameters()).device
     batches = (moved(batch, device) for batch in evaluation_batches(examples, shard.dtype, rows))
-    return mean_loss(network, own, batches) * len(rows), len(rows)
+    return mean_loss(network, loss_fn, batches) * len(rows), len(rows)
 
 
 def supervised_seed(seed: int, rank: int) -> int:
-    """The seed of a rank's noise in supervised training."""
-    return derive_seed(seed, _STREAM, rank)
+    """Return the RNG seed that `rank` uses in supervised training."""
+    return derive_seed(seed, _SUPERVISED_SEED_TAG, rank)
 
 
 def _squared_error(network: nn.Module, plan: Supervision, shard: Shard) -> tuple[float, int]:

@@ -1,4 +1,4 @@
-"""The training driver: it starts the ranks of a run on a backend, and runs the phases on each of them."""
+"""The training driver, which starts a run's ranks on a backend and runs the training phases on each rank."""
 
 from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager, nullcontext
@@ -29,13 +29,13 @@ class Trainer:
     """The driver of all training: it starts the ranks, and runs pretraining or supervised training, then fine-tuning.
 
     Attributes:
-        run: The resolved configuration, data and phases; or another workload, such as an estimator's.
-        backend: Starts the ranks.
-        folder: The run's folder, which exists. With None nothing is written, and signals are left to the program.
-        display: Shows progress and status lines on the leading rank. It is closed at the end.
-        callbacks: The user's callbacks; the same on every rank.
+        run: The resolved run, or another workload such as an estimator's fit.
+        backend: Backend that starts the ranks.
+        folder: The run directory, which must exist. With None, nothing is written and signals are not handled.
+        display: Display for progress and status lines on the leader. It is closed when training ends.
+        callbacks: The user's callbacks, which are the same on every rank.
         test_each_epoch: Whether to evaluate after each supervised epoch even if the configuration does not ask for it.
-        stop: The flag that signals raise.
+        stop: Flag that is set when a stop signal arrives.
     """
 
     run: ResolvedRun | Workload
@@ -47,7 +47,7 @@ class Trainer:
     stop: StopFlag = field(default_factory=StopFlag)
 
     def train(self) -> Summary:
-        """Train on all ranks, and return the summary. It is empty in every process but the leading one.
+        """Train on all ranks, and return the run's summary. It is empty except in the leader's process.
 
         Raises:
             AnabranchError: A GPU's memory is full.
@@ -68,12 +68,12 @@ class Trainer:
                 end_callbacks(self.callbacks)
 
     def _train_on_survivors(self, run: ResolvedRun, processes: int, survivors: Communicator) -> Summary:
-        """Train from the last checkpoint on the processes that are left of the original number."""
+        """Train on the surviving processes, from the last checkpoint. `processes` is their number before failures."""
         trainer = replace(self, backend=ProcessBackend(survivors, always_multiplex=True))
-        if lost := processes - survivors.size:
+        if n_failed := processes - survivors.size:
             if survivors.rank == 0:
                 self.display.activate()
-            logger.info(f"{lost} of {processes} processes lost: the rest go on from the last checkpoint")
+            logger.info(f"{n_failed} of {processes} processes failed; resuming from the last checkpoint without them")
             trainer = replace(trainer, run=replace(run, config=run.config.changed(processes=survivors.size)))
         return trainer._start_ranks()
 
@@ -83,7 +83,7 @@ class Trainer:
             summaries = self.backend.run(partial(self._train_rank, workload), workload.ranks, workload.threads)
         if self.backend.comm:
             return summaries[0] or {}
-        if (summary := next((one for one in summaries if one is not None), None)) is None:
+        if (summary := next((candidate for candidate in summaries if candidate is not None), None)) is None:
             raise PeerLost(range(len(summaries)))  # every simulated rank that could have written it has failed
         return summary
 
@@ -97,7 +97,7 @@ class Trainer:
 
 
 class _UsageFlag(Callback):
-    """A callback that notes whether any rank of this process has led the run, and so has called the callbacks."""
+    """A callback that records whether this process has invoked the callbacks, which only the leader does."""
 
     called = False
 
@@ -106,7 +106,7 @@ class _UsageFlag(Callback):
 
 
 def _run_phases(phases: RankPhases) -> None:
-    """Run each phase on those ranks of the team that take part in it."""
+    """Run training and then fine-tuning, each on the ranks that it needs."""
 
     def run_phase(name: str, phase: Phase[Any], comm: Communicator) -> None:
         with _stopping_together(comm, group := taking_part(comm, phase.workers, phase.servers)):
@@ -127,8 +127,8 @@ def survives_failures(config: Config, comm: Communicator | None) -> bool:
 
 @contextmanager
 def _stopping_together(comm: Communicator, group: Communicator | None) -> Iterator[None]:
-    """Have the ranks of `comm` that take no part in a phase stop, too, if a signal stops the `group` that does."""
-    if group is comm or Feature.FAILURES in comm.provides:  # those go on, or end, without the others
+    """Raise `Interrupted` on the idle ranks of `comm` too if a signal stops the `group` that runs a phase."""
+    if group is comm or Feature.FAILURES in comm.provides:  # fault-tolerant ranks continue or exit independently
         yield
         return
     try:
@@ -136,6 +136,6 @@ def _stopping_together(comm: Communicator, group: Communicator | None) -> Iterat
     except Interrupted as error:
         comm.allreduce(torch.tensor([error.exit_code - 128]), "max")
         raise
-    comm.allreduce(number := torch.tensor([0]), "max")
-    if number:
-        raise Interrupted(int(number), "stopped by a signal.")
+    comm.allreduce(signal_number := torch.tensor([0]), "max")
+    if signal_number:
+        raise Interrupted(int(signal_number), "Stopped by a signal.")

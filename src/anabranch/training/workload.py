@@ -1,4 +1,4 @@
-"""The interface between the `Trainer` and the work that it drives: a run, its timing alone, or an estimator's fit."""
+"""The interface between the `Trainer` and its workloads: a training run, a timing-only run or an estimator's fit."""
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
@@ -12,12 +12,12 @@ Summary = dict[str, Any]
 
 
 class RankPhases(ABC):
-    """One rank's work in each phase. The `Trainer` decides their order, and which ranks take part.
+    """Base class for one rank's work in each training phase. The `Trainer` orders the phases and selects their ranks.
 
     Attributes:
-        team: The ranks that train the same part of the model as this one.
-        training: The first phase: pretraining of a DBN, or all the training of another model. None skips it.
-        finetuning: The second phase, if there is one.
+        team: This rank's data-parallel group: the ranks that train the same shard of the model.
+        training: The first phase: pretraining of a DBN, or the entire training of another model. None skips it.
+        finetuning: The fine-tuning phase, if there is one.
     """
 
     def __init__(self, team: Communicator, training: Phase[Any] | None, finetuning: Phase[Any] | None) -> None:
@@ -28,15 +28,15 @@ class RankPhases(ABC):
         """Run the tasks of one phase together with the other ranks of `comm`."""
 
     def finish_pretraining(self) -> None:  # noqa: B027 - optional
-        """Prepare the model for fine-tuning. It is called on all ranks, even if no fine-tuning follows."""
+        """Prepare the model for fine-tuning. The trainer calls this on all ranks, even if no fine-tuning follows."""
 
     def regroup(self, finetuning: Phase[Any]) -> tuple[Phase[Any], Communicator]:
-        """Return the fine-tuning phase and its ranks, without those that have failed. Collective."""
+        """Return the fine-tuning phase and a communicator for it that excludes failed ranks. Collective."""
         return finetuning, self.team
 
 
 RunPhases = Callable[[RankPhases], None]
-"""The phase loop of the `Trainer`."""
+"""The `Trainer`'s function that runs all training phases on one rank."""
 
 
 class Workload(Protocol):
@@ -44,7 +44,7 @@ class Workload(Protocol):
 
     @property
     def ranks(self) -> int:
-        """The number of ranks, in all processes."""
+        """The total number of ranks across all processes."""
         ...
 
     @property
@@ -53,5 +53,5 @@ class Workload(Protocol):
         ...
 
     def run_rank(self, comm: Communicator, callbacks: Sequence[Callback], run_phases: RunPhases) -> Summary | None:
-        """Set up one rank, pass its `RankPhases` to `run_phases`, and return the summary if this rank leads."""
+        """Set up one rank and pass its `RankPhases` to `run_phases`. Return the summary on the leader, else None."""
         ...

@@ -1,4 +1,4 @@
-"""A run's world: which it is, who serves parameters there, and that its ranks agree."""
+"""Choice of a run's backend and parameter server placement, and checks that all ranks are set up consistently."""
 
 import json
 import os
@@ -39,147 +39,160 @@ from anabranch.utils.launch_info import (
 from anabranch.utils.notices import notice
 from anabranch.utils.status import logger
 
-ONE_NODE = frozenset({Feature.SHARED, Feature.WINDOW})  # what workers need that share all parameters, and count in turn
-SERVED = ProbeResult(False, "the strategy, or one of its options, needs a server")
+ONE_NODE = frozenset({Feature.SHARED, Feature.WINDOW})  # needed by workers that share parameters and atomic counters
+SERVED = ProbeResult(False, "the strategy or one of its options requires a server")
 
-_VISIBLE_SECONDS = 10.0  # until a network file system shows a new file
+_VISIBLE_SECONDS = 10.0  # how long to wait for a network file system to show a new file
 
 R = TypeVar("R")
 
 
 def with_world(config: Config) -> Config:
-    """`config` with its world decided, and the number of workers that mpirun, srun or torchrun started, if one did.
+    """Return `config` with the backend resolved, and with the worker count that mpirun, srun or torchrun started.
 
     A rank that a launcher has started also selects its GPU here.
     """
     if config.training.device == "cuda":
         gpus.check()
     if config.training.device != "cpu" and (started_ranks() or torch_ranks()) and gpus.count():
-        gpus.take(local_rank())  # before MPI starts, which picks the network card nearest to the current GPU
-    world, workers = config.parallel.world, config.parallel.workers
-    launched, started = found_ranks(world)
+        gpus.take(local_rank())  # must precede MPI's start, which picks the NIC nearest to the current GPU
+    backend, workers = config.parallel.world, config.parallel.workers
+    launcher_backend, n_launched = found_ranks(backend)
     check_before_launch(config)
-    asked = config.parallel.processes
-    if world == "auto" and not started and (asked or config.parallel.survive * workers) > 1:
-        world = "mpi" if config.parallel.survive or has_mpirun() else "torch"
-    if world in IN_ONE_PROCESS and (asked or 1) > 1:
-        raise UsageError(f"the {world} world is one process, not {asked}: leave {flag('processes')} out.")
-    if world == "auto":
-        world = launched if started else "single" if config.layout.ranks == 1 else "simulated"
-    if world == "single" and config.layout.ranks > 1:
-        others = {"server": config.layout.servers, "data server": config.parallel.data_servers}
-        more = "".join(f" and {counted(count, kind)}" for kind, count in others.items() if count)
+    processes = config.parallel.processes
+    if backend == "auto" and not n_launched and (processes or config.parallel.survive * workers) > 1:
+        backend = "mpi" if config.parallel.survive or has_mpirun() else "torch"
+    if backend in IN_ONE_PROCESS and (processes or 1) > 1:
         raise UsageError(
-            f"a single process is one worker, not {workers}{more}: use {flag('world')} simulated or {flag('world')} "
-            "mpi."
+            f"The {backend} backend runs in one process, but got {flag('processes')} {processes}. Remove "
+            f"{flag('processes')}."
         )
-    if world in PROCESSES and (count := started if world == launched and started else asked):
-        if asked not in (None, count):
-            raise UsageError(f"{flag('processes')} {asked}, but {count} were started: leave it out.")
-        if count < config.layout.ranks and (asked or workers > 1):
-            _check_carried(config, asked := count)
-        elif not started and workers > 1 and count > config.layout.ranks:
+    if backend == "auto":
+        backend = launcher_backend if n_launched else "single" if config.layout.ranks == 1 else "simulated"
+    if backend == "single" and config.layout.ranks > 1:
+        server_counts = {"server": config.layout.servers, "data server": config.parallel.data_servers}
+        servers_text = "".join(f" and {counted(count, kind)}" for kind, count in server_counts.items() if count)
+        raise UsageError(
+            f"The single backend supports only one worker, but the run needs {counted(workers, 'worker')}"
+            f"{servers_text}. Use {flag('world')} simulated or {flag('world')} mpi."
+        )
+    if backend in PROCESSES and (count := n_launched if backend == launcher_backend and n_launched else processes):
+        if processes not in (None, count):
             raise UsageError(
-                f"{flag('processes')} {count} are more than {workers} workers can use: give at most "
-                f"{config.layout.ranks}."
+                f"Got {flag('processes')} {processes}, but the launcher started {count}. Remove {flag('processes')}."
+            )
+        if count < config.layout.ranks and (processes or workers > 1):
+            _check_can_multiplex(config, processes := count)
+        elif not n_launched and workers > 1 and count > config.layout.ranks:
+            raise UsageError(
+                f"{flag('processes')} {count} is more than {workers} workers can use. Use at most "
+                f"{config.layout.ranks} processes."
             )
         else:
             workers = config.layout.workers_among(count)
-    if launched == "mpi" and world != "mpi" and started > 1:
-        raise UsageError(f"{started} ranks were started, each of which would run alone: use {flag('world')} mpi.")
-    return config.changed(world=world, workers=workers, processes=asked)
-
-
-def _check_carried(config: Config, processes: int) -> None:
-    """Refuse what needs a process for each worker."""
-    sharing = any(entry.one_node for entry in config.all_capabilities) or config.layout.workers_per_replica > 1
-    if sharing or config.parallel.server == "window":
+    if launcher_backend == "mpi" and backend != "mpi" and n_launched > 1:
         raise UsageError(
-            f"workers that share memory or windows need a process each, and there are {processes} for "
-            f"{config.layout.ranks}: start as many, or use {flag('world')} simulated."
+            f"The launcher started {n_launched} MPI ranks, but with the {backend} backend each would train separately. "
+            f"Use {flag('world')} mpi."
+        )
+    return config.changed(world=backend, workers=workers, processes=processes)
+
+
+def _check_can_multiplex(config: Config, processes: int) -> None:
+    """Raise if the run needs one process per rank, so that its ranks cannot be multiplexed on fewer `processes`."""
+    shares_memory = any(entry.one_node for entry in config.all_capabilities) or config.layout.workers_per_replica > 1
+    if shares_memory or config.parallel.server == "window":
+        raise UsageError(
+            f"Shared memory and MPI windows require one process per rank, but got {processes} for "
+            f"{config.layout.ranks} ranks. Start {config.layout.ranks} processes, or use {flag('world')} simulated."
         )
 
 
-def found_ranks(asked: World) -> tuple[World, int]:
-    """In which world this process is a rank, and among how many; 0 where it is none. `asked` decides between two."""
-    group, started = group_ranks(), started_ranks()
-    by_mpirun = group == started and "OMPI_COMM_WORLD_SIZE" in os.environ  # srun's tasks may have no MPI
-    if torch_ranks() or (group and asked != "mpi" and (asked == "torch" or not by_mpirun)):
-        return "torch", group or torch_ranks()
-    if started == 1 and asked in ("auto", "mpi"):  # the launcher does not say how many
+def found_ranks(requested: World) -> tuple[World, int]:
+    """Detect the backend that launched this process, and return it with its number of ranks (0 without a launcher).
+
+    If both MPI and torch.distributed are available, the `requested` backend decides.
+    """
+    group_size, n_launched = group_ranks(), started_ranks()
+    by_mpirun = group_size == n_launched and "OMPI_COMM_WORLD_SIZE" in os.environ  # tasks started by srun may lack MPI
+    if torch_ranks() or (group_size and requested != "mpi" and (requested == "torch" or not by_mpirun)):
+        return "torch", group_size or torch_ranks()
+    if n_launched == 1 and requested in ("auto", "mpi"):  # the launcher may not report the number of ranks
         from anabranch.comm.mpi.world import size  # starts MPI
 
         return "mpi", size()
-    return "mpi", started
+    return "mpi", n_launched
 
 
-def joins_nobody(asked: World) -> bool:
-    """Whether a program that has `asked` for this world trains in its own process, whatever ranks are around it."""
-    return asked in IN_ONE_PROCESS or (asked == "auto" and not group_ranks() and in_pool())
+def joins_nobody(requested: World) -> bool:
+    """Return whether the `requested` backend trains within this process, ignoring any other launched ranks."""
+    return requested in IN_ONE_PROCESS or (requested == "auto" and not group_ranks() and in_pool())
 
 
-def check_started(world: World, ranks: int) -> None:
-    """Refuse a program a world of so many processes, which nobody has started or connected; say who is not joined."""
-    if world not in get_args(World):
-        raise unknown_name("world", str(world), get_args(World))
-    if world == "mpi":
+def check_started(backend: World, ranks: int) -> None:
+    """Raise if a script requests a multi-process backend whose `ranks` processes were not launched or connected.
+
+    With the backend "auto", processes that were launched but have no process group only cause a warning.
+    """
+    if backend not in get_args(World):
+        raise unknown_name("backend", str(backend), get_args(World))
+    if backend == "mpi":
         refuse_torchrun("python script.py")
-    if world in IN_ONE_PROCESS or started_ranks() or (world != "mpi" and (group_ranks() or torch_ranks())):
+    if backend in IN_ONE_PROCESS or started_ranks() or (backend != "mpi" and (group_ranks() or torch_ranks())):
         return
-    if world != "mpi" and (others := announced_ranks()):
-        sentence = (
-            f"WORLD_SIZE tells of {others} processes, but they have no group, so that each would train alone: call "
-            'torch.distributed.init_process_group("gloo") first, or start them by torchrun.'
+    if backend != "mpi" and (world_size := announced_ranks()):
+        message = (
+            f"WORLD_SIZE is {world_size}, but no process group is initialized, so each process would train separately. "
+            'Call torch.distributed.init_process_group("gloo") first, or launch the script with torchrun.'
         )
-        if world == "torch":
-            raise UsageError(sentence)
-        notice(sentence.replace("would train", "trains"))
-    elif world != "auto" and (joinable_ranks() if world == "mpi" else 1) < ranks:
-        launcher = "mpirun -n {} python" if world == "mpi" else "torchrun --nproc-per-node {}"
+        if backend == "torch":
+            raise UsageError(message)
+        notice(message.replace("would train", "trains"))
+    elif backend != "auto" and (joinable_ranks() if backend == "mpi" else 1) < ranks:
+        launcher = "mpirun -n {} python" if backend == "mpi" else "torchrun --nproc-per-node {}"
         raise UsageError(
-            "no ranks were started, and a program that runs cannot start itself anew: start it by  "
+            f"The {backend} backend needs several processes, but this script was started without a launcher. Run: "
             f"{launcher.format(max(ranks, 2))} script.py"
         )
 
 
 def own_cores(comm: Communicator | None) -> int:
-    """Cores for this process, which is a rank of `comm` or else alone. Collective."""
+    """Return the number of CPU cores that this process may use. Collective, unless `comm` is None."""
     if comm is None:
         return unjoined_share()
-    return least_share([Allotment(*one) for one in gather_all(comm, allotment())])
+    return least_share([Allotment(*limits) for limits in gather_all(comm, allotment())])
 
 
 def with_server(config: Config, comm: Communicator) -> Config:
-    """`config` with its server decided by a trial, and the workers that are left. Collective.
+    """Return `config` with `--server auto` resolved and the worker count adjusted to match. Collective.
 
-    Where windows do not do, the first rank serves instead of working.
-
-    Raises:
-        Unsupported: the strategy needs what this world has not.
+    One-sided MPI windows are used if a quick probe shows that they work well. Otherwise the first ranks become
+    dedicated parameter servers. `Unsupported` is raised if the backend lacks a feature that the strategy needs.
     """
     _check_features(config, comm)
     copies = config.parallel.copies
     if copies > 1 and Feature.FAILURES not in comm.provides:
         logger.info(
-            f"{flag('copies')} {copies} does not help here, where the first death ends the run: only Open MPI 5 under "
-            "mpirun --with-ft ulfm goes on"
+            f"{flag('copies')} {copies} has no effect: any rank failure ends the run, unless it is launched with "
+            "Open MPI 5 and mpirun --with-ft ulfm"
         )
     if config.parallel.survive and Feature.FAILURES not in comm.provides:
-        logger.info("--survive needs Open MPI 5 under mpirun --with-ft ulfm: here a death ends all processes")
+        logger.info("--survive has no effect: it requires Open MPI 5 and mpirun --with-ft ulfm")
     if config.parallel.server != "auto" or config.layout.hosting is None:
         return config
     if config.layout.processes < config.layout.ranks:
         return config.changed(server=f"ranks:{copies}")
-    found = SERVED if config.layout.needs_server else probe(comm)
-    server = "window" if found.works else f"ranks:{copies}"
-    care = "the care of rank 0" if copies == 1 else f"the care of ranks 0 to {copies - 1}"
-    logger.info(f"parameters in {'windows of the workers' if found.works else care}: {found.reason}")
-    workers = (comm.size - config.layout.data_servers) // config.layout.span - (0 if found.works else copies)
+    probe_result = SERVED if config.layout.needs_server else probe(comm)
+    server = "window" if probe_result.works else f"ranks:{copies}"
+    servers_text = "server rank 0" if copies == 1 else f"server ranks 0 to {copies - 1}"
+    holder = "the workers in MPI windows" if probe_result.works else servers_text
+    logger.info(f"parameters are held by {holder}: {probe_result.reason}")
+    workers = (comm.size - config.layout.data_servers) // config.layout.span - (0 if probe_result.works else copies)
     return config.changed(server=server, workers=workers)
 
 
 def _check_features(config: Config, comm: Communicator) -> None:
-    """Have the world say now what it lacks, and not when the data are loaded."""
+    """Try the shared memory and windows that the run needs, so that an unsuitable backend fails before data loading."""
     if any(entry.one_node for entry in config.all_capabilities) and not comm.provides >= ONE_NODE:
         with comm.shared(torch.zeros(0)), comm.window(torch.zeros(0)):
             pass
@@ -189,73 +202,72 @@ def _check_features(config: Config, comm: Communicator) -> None:
 
 
 def check_same_options(config: Config, comm: Communicator) -> None:
-    """Refuse options that differ from rank 0's. Collective."""
-    mine = {name: _written(config[name]) for name, terms in TERMS.items() if not terms.local}
-    first: dict[str, str] = json.loads(share_text(comm, json.dumps(mine)))
+    """Raise on all ranks if any rank's options differ from rank 0's. Collective."""
+    local_options = {name: _format_option_value(config[name]) for name, terms in TERMS.items() if not terms.local}
+    leader_options: dict[str, str] = json.loads(share_text(comm, json.dumps(local_options)))
 
     def compare() -> None:
-        other = next((name for name in mine if mine[name] != first.get(name)), None)
-        if other is not None:
+        mismatch = next((name for name in local_options if local_options[name] != leader_options.get(name)), None)
+        if mismatch is not None:
             raise UsageError(
-                f"{flag(other)} is {mine[other]}, but {first.get(other)} on rank 0: give all ranks the same options, "
-                "or start each run by itself."
+                f"{flag(mismatch)} is {local_options[mismatch]} on this rank, but {leader_options.get(mismatch)} on "
+                "rank 0. Give all ranks the same options, or launch the runs separately."
             )
 
     agreed(comm, compare, UsageError)
 
 
 def check_shared(folder: Path, comm: Communicator) -> None:
-    """Refuse a folder that is another one on some machine, where its checkpoints would lack a part. Collective."""
+    """Raise unless all ranks see the same `folder`, as complete checkpoints require. Collective."""
     token = folder / share_text(comm, f".shared-{secrets.token_hex(8)}")
 
-    def look() -> None:
-        until = time.monotonic() + _VISIBLE_SECONDS
+    def wait_for_token() -> None:
+        deadline = time.monotonic() + _VISIBLE_SECONDS
         while not token.exists():
-            if time.monotonic() > until:
+            if time.monotonic() > deadline:
                 raise UsageError(
-                    f"{platform.node()} does not see what rank 0 has written to {folder}, so that no checkpoint would "
-                    f"be whole: choose an {flag('out')} that all machines share."
+                    f"Host {platform.node()} cannot see the files that rank 0 writes to {folder}, so checkpoints would "
+                    f"be incomplete. Choose an {flag('out')} directory on a file system that all machines share."
                 )
             time.sleep(0.2)
-            for place in (*reversed(folder.parents), folder):  # opening a folder has NFS forget what it knows of it
+            for directory in (*reversed(folder.parents), folder):  # opening a directory refreshes its NFS cache
                 with suppress(OSError):
-                    os.close(os.open(place, os.O_RDONLY))
+                    os.close(os.open(directory, os.O_RDONLY))
 
     agreed(comm, lambda: None if comm.rank else write_text(token, ""))
     try:
-        agreed(comm, look)
+        agreed(comm, wait_for_token)
     finally:
         if comm.rank == 0:
             token.unlink(missing_ok=True)
 
 
-def _written(value: Any) -> str:
-    """Other options may follow from whether a rate was named."""
+def _format_option_value(value: Any) -> str:
+    """Format an option value for comparison. Defaults are marked, because other options depend on what the user set."""
     return f"left out ({value:g})" if isinstance(value, Usual) else str(value)
 
 
-def agreed(comm: Communicator, work: Callable[[], R], foreseen: type[Exception] = Exception) -> R:
-    """What `work` returns on this rank. Collective.
+def agreed(comm: Communicator, fn: Callable[[], R], expected_error: type[Exception] = Exception) -> R:
+    """Call `fn` on every rank and return its local result. If it raises on any rank, raise on all ranks. Collective.
 
-    Raises:
-        Exception: on the first rank to fail, what it raised.
-        UsageError: on the others, its sentence.
+    Only exceptions of type `expected_error` are propagated. The lowest rank that failed re-raises its own exception.
+    The other ranks raise a `UsageError` with the same message and exit code.
     """
-    result, failure, own = None, "", Exception()
+    result, failure, local_error = None, "", Exception()
     try:
-        result = work()
-    except foreseen as error:  # of a user's own data set or module, too: the other ranks must not wait for ever
-        sentence = error.marked if isinstance(error, AnabranchError) else str(error)
-        own, failure = error, json.dumps([sentence or type(error).__name__, getattr(error, "exit_code", 1)])
-    told = comm.gather(failure)
-    first = next(((rank, text) for rank, text in enumerate(told or []) if text), None)
-    found = json.loads(share_text(comm, json.dumps(first)))
-    if found is None:
+        result = fn()
+    except expected_error as error:  # includes errors in user code, which would otherwise leave the other ranks waiting
+        message = error.marked if isinstance(error, AnabranchError) else str(error)
+        local_error, failure = error, json.dumps([message or type(error).__name__, getattr(error, "exit_code", 1)])
+    all_failures = comm.gather(failure)
+    local_first = next(((rank, text) for rank, text in enumerate(all_failures or []) if text), None)
+    first_failure = json.loads(share_text(comm, json.dumps(local_first)))
+    if first_failure is None:
         return result  # type: ignore[return-value]
-    rank, text = found
+    rank, text = first_failure
     if rank == comm.rank:
-        raise own
-    sentence, code = json.loads(text)
-    theirs = UsageError(f"{sentence} (rank {rank})")
-    theirs.exit_code, theirs.of_rank = code, rank
-    raise theirs
+        raise local_error
+    message, code = json.loads(text)
+    remote_error = UsageError(f"{message} (rank {rank})")
+    remote_error.exit_code, remote_error.of_rank = code, rank
+    raise remote_error
