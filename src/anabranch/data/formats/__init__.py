@@ -1,1 +1,1 @@
-"""Readers of files and folders, one a format: each gives the `Content` that is stored there, as it is stored."""
+"""Readers for data files and folders. Each reader returns the stored arrays, unscaled, as a `Content`."""

@@ -1,4 +1,4 @@
-"""Choice of the reader for a file: by its extension, or else by its first bytes."""
+"""The registry of file formats, and the selection of a reader by file extension or by a file's first bytes."""
 
 import os
 from functools import partial
@@ -15,13 +15,15 @@ from anabranch.data.formats.pictures.idx import is_idx, read_idx_file
 from anabranch.errors import UsageError, flag
 
 _PANDAS = "pandas.{reader}({{name!r}}).to_csv('data.csv', index=False)"
-_WORKBOOK = "{path} is a spreadsheet: save it as CSV there, or with  " + _PANDAS.format(reader="read_excel")
-_PICKLE = (
-    "{path} may run any program when it is opened, and is not read: open it yourself if you trust it, and save its "
-    "arrays with  numpy.savez('data.npz', x=x, y=y)"
+_WORKBOOK = "Cannot read the spreadsheet {path}. Export it as CSV, or convert it with: " + _PANDAS.format(
+    reader="read_excel"
 )
-_R = "{path} is a file of R: save its table there with  write.csv(table, 'data.csv', row.names=FALSE)"
-_JSON = "{path} is JSON, which has no rows of its own: save them with  " + _PANDAS.format(reader="read_json")
+_PICKLE = (
+    "Cannot read {path}, because loading a pickle can execute arbitrary code. If you trust the file, load it yourself "
+    "and save its arrays with: numpy.savez('data.npz', x=x, y=y)"
+)
+_R = "Cannot read the R data file {path}. Export the table in R with: write.csv(table, 'data.csv', row.names=FALSE)"
+_JSON = "Cannot read the JSON file {path}. Convert it to CSV with: " + _PANDAS.format(reader="read_json")
 
 REFUSED: dict[str, str] = {
     **dict.fromkeys((".xls", ".xlsx", ".xlsm", ".xlsb", ".ods"), _WORKBOOK),
@@ -29,14 +31,11 @@ REFUSED: dict[str, str] = {
     **dict.fromkeys((".rds", ".rdata", ".rda"), _R),
     ".json": _JSON,
     ".jsonl": _JSON.replace("{name!r}", "{name!r}, lines=True"),
-    ".xpt": "{path} is a file of SAS: save it with  " + _PANDAS.format(reader="read_sas"),
-    ".sas7bdat": "{path} is a file of SAS: save it with  " + _PANDAS.format(reader="read_sas"),
-    ".dta": "{path} is a file of Stata: save it with  " + _PANDAS.format(reader="read_stata"),
-    ".sav": "{path} is a file of SPSS: save it with  " + _PANDAS.format(reader="read_spss"),
-    "dataset_info.json": (
-        "{path} is a data set of Hugging Face: save it with  "
-        "datasets.load_from_disk({name!r}).to_parquet('data.parquet')"
-    ),
+    ".xpt": "Cannot read the SAS file {path}. Convert it with: " + _PANDAS.format(reader="read_sas"),
+    ".sas7bdat": "Cannot read the SAS file {path}. Convert it with: " + _PANDAS.format(reader="read_sas"),
+    ".dta": "Cannot read the Stata file {path}. Convert it with: " + _PANDAS.format(reader="read_stata"),
+    ".sav": "Cannot read the SPSS file {path}. Convert it with: " + _PANDAS.format(reader="read_spss"),
+    "dataset_info.json": ("Cannot read the Hugging Face dataset {path}. Convert it with: "),
 }
 """Error messages for unsupported formats, by file extension or, for a folder, by the name of a file in it.
 
@@ -45,7 +44,7 @@ REFUSED: dict[str, str] = {
 
 
 def _lazy_reader(module: str, name: str, **options: Behavior) -> TableReader:
-    """Return a table reader that is imported on first use, because pandas takes as long to import as all the rest."""
+    """Return a table reader that is imported on first use, because importing pandas doubles the start-up time."""
 
     def read(path: Path, labels: str | None = None, schema: Schema | None = None, /) -> Content:
         reader = partial(getattr(import_module(f"anabranch.data.{module}"), name), **options)
@@ -56,7 +55,7 @@ def _lazy_reader(module: str, name: str, **options: Behavior) -> TableReader:
 
 
 def _table_readers(behavior: Behavior) -> dict[str, TableReader]:
-    """Return the readers of tables whose columns may have names, by file extension."""
+    """Return the readers for table formats that can have column names, by file extension."""
     text_module = "legacy.tables" if behavior.line_by_line_tables else "formats.tables.delimited"
     read_parquet = _lazy_reader("formats.tables.parquet", "read_parquet", behavior=behavior)
     return {
@@ -81,9 +80,10 @@ def _readers(behavior: Behavior) -> dict[str, Reader]:
 
 
 OF_TEXT = (".csv", ".tsv", ".tab", ".txt", ".dat", ".data")
-NAMED = tuple(_table_readers(CURRENT))  # extensions of tables whose columns may have names
+NAMED = tuple(_table_readers(CURRENT))  # Extensions of the table formats that can have column names.
 FORMATS: dict[str, Reader] = _readers(CURRENT)
-PACKED = (".gz", ".bz2", ".xz", ".zip")  # of text; what else is compressed, its reader knows
+"""The reader for each supported file extension, such as ".csv". Add an entry to support another format."""
+PACKED = (".gz", ".bz2", ".xz", ".zip")  # For text tables. Other readers detect compression themselves.
 
 
 def content_of(
@@ -94,10 +94,18 @@ def content_of(
     header: Header | None = None,
     behavior: Behavior = CURRENT,
 ) -> Content:
-    """Read a file or folder. `header` says whether a text table has a header row; see `TableReader` for the rest."""
+    """Read a data file or folder with the reader for its format.
+
+    Args:
+        path: File or folder to read.
+        labels: Column, array or file that contains the labels. Default: detect it.
+        schema: Expected columns, if the file is a table.
+        header: Whether a text table has a header row. Default: detect it.
+        behavior: Version-dependent reading rules.
+    """
     if header is not None:
         if path.is_dir() or (ending(path) in FORMATS and ending(path) not in OF_TEXT):
-            raise UsageError(f"{flag('header')} is for tables of text, which {path} is not: leave it out.")
+            raise UsageError(f"{flag('header')} applies only to text tables, but {path} is not one. Remove the option.")
         from anabranch.data.formats.tables.delimited import with_header  # imports pandas
 
         return with_header(header, behavior)(path, labels, schema)
@@ -106,11 +114,11 @@ def content_of(
             raise UsageError(REFUSED[marker].format(path=path, name=str(path)))
         return read_folder(path, labels, behavior=behavior)
     if not os.access(path, os.R_OK):
-        raise UsageError(f"{path} cannot be read: check its permissions.")
+        raise UsageError(f"Cannot read {path}. Check its permissions.")
     if schema is not None and ending(path) in NAMED:
         return _table_readers(behavior)[ending(path)](path, labels, schema)
-    readers = FORMATS if behavior == CURRENT else FORMATS | _readers(behavior)  # a program may have added to FORMATS
-    reader = readers.get(ending(path)) or _by_content(path)
+    readers = FORMATS if behavior == CURRENT else FORMATS | _readers(behavior)  # Users may have added to FORMATS.
+    reader = readers.get(ending(path)) or _sniff_binary_reader(path)
     if reader is not None:
         return reader(path, labels)
     if ending(path) in REFUSED:
@@ -120,17 +128,18 @@ def content_of(
     if (content := read_unnamed(path, labels, behavior=behavior)) is not None:
         return content
     raise UsageError(
-        f"{path} has no known file type: use {', '.join(FORMATS)}, or a folder of pictures (docs/data.md says more)."
+        f"Cannot determine the file type of {path}. Use one of {', '.join(FORMATS)}, or a folder of images. "
+        "See docs/data.md."
     )
 
 
 def ending(path: Path) -> str:
-    """What tells a file's format: of `train.csv.gz` it is `.csv`."""
+    """Return the lowercase file extension, ignoring a compression suffix: `.csv` for `train.csv.gz`."""
     inner = path.with_suffix("") if path.suffix.lower() in PACKED else path
     return inner.suffix.lower() or path.suffix.lower()
 
 
-def _by_content(path: Path) -> Reader | None:
+def _sniff_binary_reader(path: Path) -> Reader | None:
     if is_cifar(path):
         return read_cifar_file
     return read_idx_file if is_idx(path) else None

@@ -1,4 +1,4 @@
-"""What a reader finds: the arrays of a data set by their roles, nothing scaled and no label counted."""
+"""The interface of file readers: `Content`, which holds the raw arrays of a dataset, and the reader protocols."""
 
 from dataclasses import dataclass
 from pathlib import Path
@@ -8,27 +8,28 @@ from anabranch.data.encoding import Encoding, Words
 from anabranch.data.tensors import Array, Origin
 
 Header = Literal["yes", "no"]
-"""Whether a table of text has a row with the names of its columns."""
+"""Whether a text table has a header row with column names."""
 
 
 @dataclass(frozen=True, eq=False)
 class Content:
-    """A data set as it is stored.
+    """The raw arrays of a dataset as a file reader returns them, before scaling and label encoding.
 
     Attributes:
-        x: features [n, ...], numbers; images [n, height, width] or [n, channels, height, width].
-        y: labels [n], [n, 1], or one-hot [n, classes]; whole numbers, or text. None where there are none.
-        x_test: features of a test part of its own, if it has one.
-        y_test: its labels.
-        images: whether these are pictures although their shape may not tell.
-        mapped: whether `x` stays in its file, which nobody has read through yet.
-        columns: names of the features, if they have names.
-        label_column: the name of the labels' column, if there is one and it has a name.
-        origin: where each of the examples `x` is stored, if that is told otherwise than by their order.
-        origin_test: likewise, of `x_test`.
-        notes: sentences about what was found and not used, and about what was decided for the user.
-        words: where `x` has gaps (NaN), or words by their numbers, these words; None where it has neither.
-        weights: [n], of the examples `x`.
+        x: Numeric features of shape [n, ...]. Images are [n, height, width] or [n, channels, height, width].
+        y: Integer or text labels of shape [n] or [n, 1], or one-hot labels [n, classes]. None if there are no labels.
+        x_test: Features of the test set, if the dataset has one.
+        y_test: Labels of the test set.
+        images: Whether the examples are known to be images, even if their shape does not show it.
+        mapped: Whether `x` is memory-mapped and has not been read yet.
+        columns: Names of the features, if available.
+        label_column: Name of the label column, or "" if there is none or it has no name.
+        origin: Source of each example in `x`, such as its line or file. None if the index alone identifies it.
+        origin_test: Source of each example in `x_test`.
+        notes: Messages about unused content and about decisions made for the user.
+        words: Category names for each column of `x` that holds category codes. None if `x` has neither categorical
+            columns nor missing values (NaN).
+        weights: Sample weights of shape [n] for the examples in `x`.
     """
 
     x: Array
@@ -48,15 +49,16 @@ class Content:
 
 @dataclass(frozen=True)
 class Schema:
-    """What is known of a table's columns before it is read: from a run that has learnt from such, or from options.
+    """The columns expected in a table, known from the options or from the data on which a model was trained.
 
     Attributes:
-        columns: names of the features, in their order; empty where any will do.
-        label_column: as of `Content`; None where the run has not noted it.
-        encoding: how the run has encoded them; empty: it takes no words and gaps. None: that is yet to be decided.
-        ignored: columns that are no features, named as labels are.
-        weights: the column with the weight of each row.
-        width: how many features there are, where labels are only to be shown, as they are written; else None.
+        columns: Names of the features, in order. Empty if any names are accepted.
+        label_column: Name of the label column, "" if the training data had no named one, or None if not recorded.
+        encoding: Feature encoding used in training. Empty if categorical and missing values are not accepted, and
+            None if the encoding has not been fitted yet.
+        ignored: Columns to exclude from the features, each given by name, by number, or as "first" or "last".
+        weights: Column that contains the sample weights.
+        width: Number of features, set only for prediction, where labels are passed through as text for display.
     """
 
     columns: tuple[str, ...] = ()
@@ -68,21 +70,21 @@ class Schema:
 
 
 class Reader(Protocol):
-    """Reads files, or folders, of some format."""
+    """A function that reads the files or folders of one data format."""
 
     def __call__(self, path: Path, labels: str | None = None, /) -> Content:
-        """What is stored at `path`; `labels` names where the labels are, as `--labels` does: a column, an array.
+        """Read the dataset at `path`. `labels` names the column or array with the labels, as `--labels` does.
 
         Raises:
-            DataError: it is damaged, or holds no features.
-            UsageError: it cannot be read, or has no such labels.
+            DataError: If the file is corrupt or contains no features.
+            UsageError: If the file cannot be read or does not contain the requested labels.
         """
         ...
 
 
 class TableReader(Protocol):
-    """Reads tables, whose columns may have names."""
+    """A function that reads a table format that can have column names."""
 
     def __call__(self, path: Path, labels: str | None = None, schema: Schema | None = None, /) -> Content:
-        """As `Reader`; with the `schema` of a run, its columns are found by their names."""
+        """Read the table at `path`, with labels from the column `labels` and features matched by name to `schema`."""
         ...

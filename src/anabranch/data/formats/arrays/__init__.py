@@ -1,1 +1,1 @@
-"""Files of arrays: NumPy's, MATLAB's, HDF5, PyTorch's; which array is what, and how examples lie in it."""
+"""Readers for NumPy, MATLAB, HDF5 and PyTorch files, with detection of each array's role and axis order."""

@@ -1,4 +1,4 @@
-"""Choice of the feature and label arrays of a file: by name, or by shape if the shapes are unambiguous.
+"""Selection of the feature and label arrays in a file: by name, or by shape if the shapes are unambiguous.
 
 Names are compared without case, `_`, `-`, `.` and spaces, so `X_train`, `xTrain` and `train-x` are the same name.
 """
@@ -25,34 +25,34 @@ _ROLES: dict[Role, tuple[str, ...]] = {
     "x": (
         *("x", "xs", "data", "images", "image", "imgs", "img", "pictures", "pixels", "digits", "faces"),
         *("features", "feature", "feats", "feat", "fea", "inputs", "input", "samples", "examples", "patterns"),
-        "batchdata",  # of Hinton's programs, as batchtargets
+        "batchdata",  # Hinton's MATLAB code uses batchdata and batchtargets.
     ),
     "y": (
         *("y", "ys", "labels", "label", "lab", "lbl", "targets", "target", "gnd", "gt", "groundtruth", "batchtargets"),
         *("classes", "class", "outputs", "output", "t"),
     ),
 }
-_PARTS: dict[Part, tuple[str, ...]] = {
+_SPLITS: dict[Part, tuple[str, ...]] = {
     "train": ("train", "training", "tr", "trn", "trainset", "trainingset"),
     "test": ("test", "testing", "te", "ts", "tst", "testset", "t10k"),
     "validation": ("val", "valid", "validation", "dev", "valset", "validset", "validationset"),
 }
-# Often something else: the names of the classes, the time. They count where nothing better is there.
-_WEAK = {"classes", "class", "outputs", "output", "t"}
-_PICTURES = {"images", "image", "imgs", "img", "pictures", "pixels", "digits", "faces"}
-# Weights of models, and the inner arrays of a table that pandas wrote.
-_NO_DATA = re.compile(r"weights?|bias(es)?|kernel|gamma|beta|vars|optimizer|running|embeddings?|axis\d|block\d")
+# These often mean something else, such as class names or time, so they are used only if no better name exists.
+_AMBIGUOUS_KEYWORDS = {"classes", "class", "outputs", "output", "t"}
+_IMAGE_KEYWORDS = {"images", "image", "imgs", "img", "pictures", "pixels", "digits", "faces"}
+# Model weights, and the internal arrays of a DataFrame that pandas saved.
+_NON_DATA_WORD = re.compile(r"weights?|bias(es)?|kernel|gamma|beta|vars|optimizer|running|embeddings?|axis\d|block\d")
 
 
 class Meaning(NamedTuple):
-    """What a name means.
+    """The role and dataset split that the name of an array or file indicates, such as test labels for `y_test`.
 
     Attributes:
-        role: features or labels.
-        part: of the data set.
-        word: that tells the role, if there is one.
-        strange: how many words before it say something else: 0 for a usual name, 1 for `fine_labels`.
-        before: those words, written as one.
+        role: "x" for features or "y" for labels.
+        split: Dataset split to which the array belongs.
+        keyword: Word that indicates the role, or "" if the name only indicates a split.
+        prefix_length: Number of unrecognized leading words: 0 for a standard name, 1 for `fine_labels`.
+        prefix: The unrecognized leading words, concatenated.
     """
 
     role: Role
@@ -63,275 +63,288 @@ class Meaning(NamedTuple):
 
     @property
     def weak(self) -> bool:
-        """Whether it often means something else; so does `test` alone, which may number the examples."""
-        return not self.word or self.word in _WEAK
+        """Whether the name often has another meaning. For example, `t` may be time, and `test` may hold indices."""
+        return not self.word or self.word in _AMBIGUOUS_KEYWORDS
 
     @property
     def pictures(self) -> bool:
-        """Whether these are pictures."""
-        return self.word in _PICTURES
+        """Whether the name indicates that the array contains images."""
+        return self.word in _IMAGE_KEYWORDS
 
 
 @cache
-def _usual() -> dict[str, Meaning]:
-    found: dict[str, Meaning] = {part: Meaning("x", key) for key, words in _PARTS.items() for part in words[:2]}
+def _known_names() -> dict[str, Meaning]:
+    """Return the role and split for every recognized array name, keyed by the normalized name."""
+    known_names: dict[str, Meaning] = {part: Meaning("x", key) for key, words in _SPLITS.items() for part in words[:2]}
     for role, words in _ROLES.items():
         for word in words:
-            found[word] = Meaning(role, "train", word)
-        for (part, ways), word in product(_PARTS.items(), words):
-            found |= {both: Meaning(role, part, word) for way in ways for both in (way + word, word + way)}
-    return found
+            known_names[word] = Meaning(role, "train", word)
+        for (part, spellings), word in product(_SPLITS.items(), words):
+            known_names |= {
+                name: Meaning(role, part, word) for spelling in spellings for name in (spelling + word, word + spelling)
+            }
+    return known_names
 
 
 def plain(name: str) -> str:
-    """A name as names are compared."""
+    """Return `name` in lowercase and without separators, for comparison with other names."""
     return "".join(words(name))
 
 
 def words(name: str) -> list[str]:
-    """The words of a name, in small letters."""
+    """Split an array or file name into lowercase words."""
     return [word for word in re.split(r"[\W_]+", name.lower()) if word]
 
 
 def meaning(name: str) -> Meaning | None:
-    """What an array of this name is; None where the name does not tell."""
-    parts = words(name)
-    for start in range(len(parts)):
-        found = _usual().get("".join(parts[start:]))
-        if found is not None:
-            return found._replace(strange=start, before="".join(parts[:start]))
-        if any(parts[start] in ways for ways in _PARTS.values()):
-            return None  # test_10_images are not for training
+    """Return the role (features or labels) and the split that an array name indicates, or None if unrecognized."""
+    tokens = words(name)
+    for start in range(len(tokens)):
+        info = _known_names().get("".join(tokens[start:]))
+        if info is not None:
+            return info._replace(strange=start, before="".join(tokens[:start]))
+        if any(tokens[start] in spellings for spellings in _SPLITS.values()):
+            return None  # Otherwise `test_10_images` would be treated as training data.
     return None
 
 
 def says_labels(text: str) -> bool:
-    """Whether these words, written as one, are a name of labels."""
+    """Return whether `text`, in lowercase and without separators, is a standard name for a label array."""
     return text in _ROLES["y"]
 
 
 def never_guessed(name: str) -> bool:
-    """Whether an array of this name is a part of something else, whatever its shape."""
-    return any(_NO_DATA.fullmatch(word) for word in words(name))
+    """Return whether an array name indicates model weights or pandas internals, which are never used as data."""
+    return any(_NON_DATA_WORD.fullmatch(word) for word in words(name))
 
 
-NO_LABELS = "none"  # as the option says it
+NO_LABELS = "none"  # The value of the labels option for unlabeled data.
 
 _ORDERS = (
     ("x",),
     ("x", "y"),
     ("x", "x_test"),
     ("x", "y", "x_test", "y_test"),
-    ("x", "x_test", "y", "y_test"),  # of scikit-learn's train_test_split
+    ("x", "x_test", "y", "y_test"),  # The order of scikit-learn's train_test_split.
 )
 
 _ENDS = {"first": 0, "last": -1}
-_LOOKED_AT = 10_000  # rows, spread over all
-_FEW = 100  # classes at most, where nothing but the values tells that these are classes
+_SAMPLE_ROWS = 10_000  # Number of evenly spaced rows that are checked for a label column.
+_MAX_CLASSES = 100  # Maximum number of classes in a column that is recognized as labels by its values alone.
 
 
 @dataclass(frozen=True)
 class Choice:
-    """Names of arrays by their roles (x, y, x_test, y_test), and sentences about what was guessed or is not used."""
+    """The array name selected for each role (x, y, x_test, y_test), with notes about guesses and unused arrays."""
 
     names: dict[str, str]
     notes: list[str] = field(default_factory=list)
 
 
 def choose(arrays: Arrays, path: Path, labels: str | None = None) -> Choice:
-    """What the arrays of `path` are; `labels` is the name of its labels, or 'none'."""
-    given = None if labels in (None, NO_LABELS) else _of_user(arrays, path, labels)
-    others = {name: array for name, array in arrays.items() if name != given}
-    x = _named(others, path, "x", "train")
+    """Select the feature and label arrays of a file. `labels` is the name of the label array, or "none"."""
+    label_name = None if labels in (None, NO_LABELS) else _resolve_label_name(arrays, path, labels)
+    others = {name: array for name, array in arrays.items() if name != label_name}
+    x = _find_by_name(others, path, "x", "train")
     if x is None:
-        return _guessed(arrays, others, path, labels, given)
-    found = {"x": x, "x_test": _named(others, path, "x", "test")}
+        return _guess_arrays(arrays, others, path, labels, label_name)
+    selected = {"x": x, "x_test": _find_by_name(others, path, "x", "test")}
     if labels != NO_LABELS:
-        found["y"] = given or _named(others, path, "y", "train", arrays[x])
-        test = found["x_test"] and arrays[found["x_test"]]
-        found["y_test"] = (given and _counterpart(arrays, given)) or _named(others, path, "y", "test", test or None)
-    names = {role: name for role, name in found.items() if name is not None}
+        selected["y"] = label_name or _find_by_name(others, path, "y", "train", arrays[x])
+        test = selected["x_test"] and arrays[selected["x_test"]]
+        selected["y_test"] = (label_name and _find_test_labels(arrays, label_name)) or _find_by_name(
+            others, path, "y", "test", test or None
+        )
+    names = {role: name for role, name in selected.items() if name is not None}
     if "x_test" not in names:
         names.pop("y_test", None)
-    return Choice(names, _unused(arrays, names, path, labels))
+    return Choice(names, _describe_unused(arrays, names, path, labels))
 
 
-def _of_user(arrays: Arrays, path: Path, labels: str) -> str:
-    same = [name for name in arrays if name == labels] or [name for name in arrays if plain(name) == plain(labels)]
-    if len(same) != 1:
+def _resolve_label_name(arrays: Arrays, path: Path, labels: str) -> str:
+    """Return the name of the array that the user specified as `labels`, preferring an exact match."""
+    matches = [name for name in arrays if name == labels] or [name for name in arrays if plain(name) == plain(labels)]
+    if len(matches) != 1:
         raise UsageError(
-            f"{path} has no array '{labels}' for {flag('labels')}: choose one of {listed(arrays)}, or {NO_LABELS}."
+            f"{path} has no array '{labels}' to use as labels or targets. Choose one of {listed(arrays)}, or pass "
+            f"{flag('labels', NO_LABELS)}."
         )
-    return same[0]
+    return matches[0]
 
 
-def _counterpart(arrays: Arrays, labels: str) -> str | None:
-    """The labels of the test part where those of the training part were named."""
+def _find_test_labels(arrays: Arrays, labels: str) -> str | None:
+    """Return the name of the test label array that corresponds to the training label array `labels`, if any."""
     name = re.sub("train(ing)?", "test", labels, flags=re.IGNORECASE)
     return name if name in arrays and name != labels else None
 
 
-def _named(arrays: Arrays, path: Path, role: Role, part: Part, of: Stored | None = None) -> str | None:
-    """The array whose name says this role best; labels `of` features should be as many."""
-    ranks: dict[tuple[bool, int, bool], list[str]] = {}
+def _find_by_name(arrays: Arrays, path: Path, role: Role, part: Part, features: Stored | None = None) -> str | None:
+    """Return the name of the array that best matches a role and split. Labels should match `features` in length."""
+    candidates: dict[tuple[bool, int, bool], list[str]] = {}
     for name, array in arrays.items():
-        found = meaning(name)
-        if found is None or (found.role, found.part) != (role, part) or not array.shape:
+        info = meaning(name)
+        if info is None or (info.role, info.part) != (role, part) or not array.shape:
             continue
-        fits = array.wide if role == "x" else of is None or _fits(array, of)
-        if fits or not (found.strange or found.weak):
-            ranks.setdefault((not fits, found.strange, found.weak), []).append(name)
-    if not ranks:
+        fits = array.wide if role == "x" else features is None or _has_matching_length(array, features)
+        if fits or not (info.strange or info.weak):
+            candidates.setdefault((not fits, info.strange, info.weak), []).append(name)
+    if not candidates:
         return None
-    best = ranks[min(ranks)]
+    best = candidates[min(candidates)]
     if len(best) > 1:
-        remedy = f"say which by {flag('labels')}" if role == "y" else "keep only one of them"
-        raise DataError(f"{path} holds both '{best[0]}' and '{best[1]}': {remedy}.")
+        remedy = f"Select the labels with {flag('labels')}" if role == "y" else "Keep only one of them as the features"
+        raise DataError(f"{path} contains two candidate arrays, '{best[0]}' and '{best[1]}'. {remedy}.")
     return best[0]
 
 
-def _fits(labels: Stored, x: Stored) -> bool:
-    """Whether there may be a label for each example: these lie in the rows, or in the columns."""
+def _has_matching_length(labels: Stored, x: Stored) -> bool:
+    """Return whether a dimension of `labels` equals the first or last dimension of the features `x`."""
     return any(size in x.shape[:1] + x.shape[-1:] for size in labels.shape)
 
 
-def _guessed(arrays: Arrays, others: Arrays, path: Path, labels: str | None, given: str | None) -> Choice:
-    """By the order of arrays without names, or by the shapes of those with strange ones."""
+def _guess_arrays(arrays: Arrays, others: Arrays, path: Path, labels: str | None, label_name: str | None) -> Choice:
+    """Guess which arrays are features and labels: by order if they are unnamed, and by shape otherwise."""
     unnamed = all(re.fullmatch(r"arr_\d+", name) for name in arrays)
-    names = _in_order(arrays) if unnamed and given is None else _by_shape(others, labels)
+    names = _assign_by_order(arrays) if unnamed and label_name is None else _assign_by_shape(others, labels)
     if names is None:
-        found = f"it has {shapes(arrays)}" if arrays else "it has no arrays"
+        contents = f"found {shapes(arrays)}" if arrays else "found no arrays"
         raise DataError(
-            f"{path} has no features under a usual name ({found}): name the features x and their labels y, or say "
-            f"which are the labels by {flag('labels')}."
+            f"Cannot identify the features in {path} ({contents}). Name the features x and the labels y, or select the "
+            f"labels with {flag('labels')}."
         )
-    if given is not None:
-        names["y"] = given
+    if label_name is not None:
+        names["y"] = label_name
     if labels == NO_LABELS:
         names = {role: name for role, name in names.items() if role in ("x", "x_test")}
-    return Choice(names, [_guess(arrays, names, path), *_unused(arrays, names, path, labels)])
+    return Choice(names, [_describe_guess(arrays, names, path), *_describe_unused(arrays, names, path, labels)])
 
 
-def _guess(arrays: Arrays, names: dict[str, str], path: Path) -> str:
-    says = {"x": "the features", "y": "their labels", "x_test": "the test part", "y_test": "its labels"}
-    taken = [(names[role], what) for role, what in says.items() if role in names]
-    told = [f"{name} {list(arrays[name].shape)} was taken for {what}" for name, what in taken]
-    return f"{path} does not name its features x: {', '.join(told)}."
+def _describe_guess(arrays: Arrays, names: dict[str, str], path: Path) -> str:
+    descriptions = {"x": "features", "y": "labels", "x_test": "test features", "y_test": "test labels"}
+    selected = [(names[role], description) for role, description in descriptions.items() if role in names]
+    phrases = [f"{name} {list(arrays[name].shape)} as {description}" for name, description in selected]
+    return f"{path} has no array named x. Using {', '.join(phrases)}."
 
 
-def _in_order(arrays: Arrays) -> dict[str, str] | None:
+def _assign_by_order(arrays: Arrays) -> dict[str, str] | None:
     order = in_order(list(arrays.values()))
     return None if order is None else dict(zip(order, arrays, strict=True))
 
 
 def in_order(arrays: Sequence[Stored]) -> tuple[str, ...] | None:
-    """The roles of arrays that have an order but no names; None where their shapes allow none, or several."""
-    fitting = [
-        order for order in _ORDERS if len(order) == len(arrays) and _in_roles(dict(zip(order, arrays, strict=True)))
+    """Return the role (x, y, x_test, y_test) of each unnamed array, or None unless exactly one order fits."""
+    matching = [
+        order
+        for order in _ORDERS
+        if len(order) == len(arrays) and _shapes_match_roles(dict(zip(order, arrays, strict=True)))
     ]
-    return fitting[0] if len(fitting) == 1 else None
+    return matching[0] if len(matching) == 1 else None
 
 
-def _in_roles(found: dict[str, Stored]) -> bool:
-    x, x_test = found["x"], found.get("x_test")
-    pairs = [(found[y], found[y.replace("y", "x")]) for y in ("y", "y_test") if y in found]
+def _shapes_match_roles(arrays: dict[str, Stored]) -> bool:
+    """Return whether the shapes and types of the arrays are consistent with their roles (x, y, x_test, y_test)."""
+    x, x_test = arrays["x"], arrays.get("x_test")
+    pairs = [(arrays[y], arrays[y.replace("y", "x")]) for y in ("y", "y_test") if y in arrays]
     return (
         x.kind == "numbers"
         and len(x.shape) > 1
         and (x_test is None or (x_test.kind == "numbers" and x_test.shape[1:] == x.shape[1:]))
-        and all(y.kind != "objects" and rows_fit(y, of) for y, of in pairs)
+        and all(y.kind != "objects" and rows_fit(y, features) for y, features in pairs)
     )
 
 
 def rows_fit(y: Stored, x: Stored) -> bool:
-    """Whether `y` may be labels of `x`: one for each row, or column, or one-hot rows."""
-    return _fits(y, x) if y.lone else len(y.shape) == 2 and y.shape[:1] == x.shape[:1]
+    """Return whether `y` could be the labels of `x`: one label per row or column, or a one-hot row per row."""
+    return _has_matching_length(y, x) if y.lone else len(y.shape) == 2 and y.shape[:1] == x.shape[:1]
 
 
-def _by_shape(arrays: Arrays, labels: str | None) -> dict[str, str] | None:
-    """The only array that can be features, and the only one that can be its labels."""
+def _assign_by_shape(arrays: Arrays, labels: str | None) -> dict[str, str] | None:
+    """Return the names of the feature and label arrays if their shapes identify them uniquely, and None otherwise."""
     features = [name for name, array in arrays.items() if array.wide]
     if len(features) != 1 or any(map(never_guessed, arrays)):
         return None
     x = arrays[features[0]]
     if labels is not None:
         return {"x": features[0]}
-    columns = {name: array for name, array in arrays.items() if array.lone and array.kind != "objects"}
-    fitting = [name for name, array in columns.items() if max(array.shape) in (x.shape[0], x.shape[-1])]
-    strange = [name for name, array in columns.items() if array.kind == "numbers" and max(array.shape) > 1]
-    if len(fitting) > 1 or set(strange) - set(fitting):
+    vectors = {name: array for name, array in arrays.items() if array.lone and array.kind != "objects"}
+    matching = [name for name, array in vectors.items() if max(array.shape) in (x.shape[0], x.shape[-1])]
+    numeric_vectors = [name for name, array in vectors.items() if array.kind == "numbers" and max(array.shape) > 1]
+    if len(matching) > 1 or set(numeric_vectors) - set(matching):
         return None
-    return dict(zip(("x", "y"), [*features, *fitting], strict=False))
+    return dict(zip(("x", "y"), [*features, *matching], strict=False))
 
 
-def _unused(arrays: Arrays, names: dict[str, str], path: Path, labels: str | None) -> list[str]:
-    left = [name for name, array in arrays.items() if name not in names.values() and max(array.shape, default=1) > 1]
-    held = [name for name in left if (found := meaning(name)) is not None and found.part == "validation"]
-    rest = [name for name in left if name not in held and not (labels == NO_LABELS and _says_labels(name))]
-    notes = [f"'{name}' of {path} {array.unread}." for name, array in arrays.items() if array.unread]
-    if held:
+def _describe_unused(arrays: Arrays, names: dict[str, str], path: Path, labels: str | None) -> list[str]:
+    unused = [name for name, array in arrays.items() if name not in names.values() and max(array.shape, default=1) > 1]
+    validation = [name for name in unused if (info := meaning(name)) is not None and info.part == "validation"]
+    rest = [name for name in unused if name not in validation and not (labels == NO_LABELS and _indicates_labels(name))]
+    notes = [f"Array '{name}' in {path} {array.unread}." for name, array in arrays.items() if array.unread]
+    if validation:
         notes.append(
-            f"not used of {path}: {listed(held)}, a validation part. Join it to the training part if you want it used."
+            f"Ignoring the validation set in {path} ({listed(validation)}). To use it, merge it into the training set."
         )
     if rest:
         notes.append(
-            f"not used of {path}: {listed(rest)}. Name what you want to be used x, y, x_test or y_test, or name the "
-            "array of the labels by the option labels."
+            f"Ignoring unused arrays in {path}: {listed(rest)}. To use one, name it x, y, x_test or y_test, or "
+            "select it with the labels option."
         )
     return notes
 
 
-def _says_labels(name: str) -> bool:
-    found = meaning(name)
-    return found is not None and found.role == "y"
+def _indicates_labels(name: str) -> bool:
+    info = meaning(name)
+    return info is not None and info.role == "y"
 
 
 def says_features(names: Iterable[str]) -> bool:
-    """Whether one of these is a name of features of a training part."""
-    return any((found := meaning(name)) is not None and (found.role, found.part) == ("x", "train") for name in names)
+    """Return whether any of the array names indicates training features."""
+    return any((info := meaning(name)) is not None and (info.role, info.part) == ("x", "train") for name in names)
 
 
 def is_column(labels: str | None, names: Iterable[str]) -> bool:
-    """Whether `labels` means a column, as of a table: first, last, or a number from 1, and none of these `names`."""
-    said = labels is not None and (labels.lower() in _ENDS or labels.isdecimal())
-    return said and plain(str(labels)) not in map(plain, names)
+    """Return whether `labels` is a column position ("first", "last" or a 1-based number) and not one of `names`."""
+    is_position = labels is not None and (labels.lower() in _ENDS or labels.isdecimal())
+    return is_position and plain(str(labels)) not in map(plain, names)
 
 
-def parted(found: dict[str, Array], column: str, path: Path) -> dict[str, Array]:
-    """Arrays by their roles, of which this column of the features has the labels."""
-    shape = found["x"].shape
+def parted(arrays: dict[str, Array], column: str, path: Path) -> dict[str, Array]:
+    """Split the label `column` off the feature arrays, and return the arrays by role (x, y, x_test, y_test)."""
+    shape = arrays["x"].shape
     width = shape[1] if len(shape) == 2 else 0
-    at = _ENDS.get(column.lower(), int(column) - 1 if column.isdecimal() else 0) % max(width, 1)
-    if width < 2 or (column.isdecimal() and at != int(column) - 1):
-        has = f"{width} columns of features" if width else f"features of shape {list(shape)}, which have no columns"
-        raise UsageError(f"{path} has {has}, and none for {flag('labels', column)}: name an array, or none.")
-    whole = {role: array for role, array in found.items() if role in ("x", "x_test")}
-    return {role: _without(array, at) for role, array in whole.items()} | {
-        role.replace("x", "y"): array[:, at] for role, array in whole.items()
+    index = _ENDS.get(column.lower(), int(column) - 1 if column.isdecimal() else 0) % max(width, 1)
+    if width < 2 or (column.isdecimal() and index != int(column) - 1):
+        size = f"{width} column{'s' * (width != 1)}" if width else f"shape {list(shape)}"
+        raise UsageError(
+            f"Cannot use {flag('labels', column)}, because the features in {path} have {size}. Pass the name of an "
+            "array, or 'none'."
+        )
+    features = {role: array for role, array in arrays.items() if role in ("x", "x_test")}
+    return {role: _drop_column(array, index) for role, array in features.items()} | {
+        role.replace("x", "y"): array[:, index] for role, array in features.items()
     }
 
 
-def _without(table: Array, at: int) -> Array:
-    ends = {0: table[:, 1:], table.shape[1] - 1: table[:, :-1]}  # which may stay in their file
-    return ends[at] if at in ends else np.delete(table, at, axis=1)
+def _drop_column(table: Array, index: int) -> Array:
+    ends = {0: table[:, 1:], table.shape[1] - 1: table[:, :-1]}  # Slices keep a memory-mapped array on disk.
+    return ends[index] if index in ends else np.delete(table, index, axis=1)
 
 
 def doubtful_column(x: Array, path: Path) -> list[str]:
-    """A sentence where the first or the last column of features without labels looks like classes."""
+    """Return a note if the first or last column of unlabeled features looks like class labels."""
     if x.ndim != 2 or x.shape[1] < 3 or is_square(x.shape[1]) or x.dtype.kind not in "biuf":
         return []
-    rows = x[:: -(-len(x) // _LOOKED_AT) or 1]
-    ends = [name for name, at in _ENDS.items() if _numbers_classes(rows[:, at])]
-    if len(ends) != 1 or _numbers_classes(rows[:, 1 if ends == ["first"] else -2]):
+    rows = x[:: -(-len(x) // _SAMPLE_ROWS) or 1]
+    ends = [name for name, index in _ENDS.items() if _looks_like_classes(rows[:, index])]
+    if len(ends) != 1 or _looks_like_classes(rows[:, 1 if ends == ["first"] else -2]):
         return []
     return [
-        f"{path} has no labels, and the {ends[0]} of its {x.shape[1]} columns looks like classes: if these are the "
-        f"labels, say so by the option labels, as {ends[0]}."
+        f"{path} has no labels, but the {ends[0]} of its {x.shape[1]} columns looks like class labels. To use that "
+        f"column, set the labels option to '{ends[0]}'."
     ]
 
 
-def _numbers_classes(values: Array) -> bool:
-    """Whether these are the numbers of a few classes: all from 0 or 1 on, or -1 and 1."""
-    different = np.unique(values).tolist()
-    few = 1 < len(different) <= min(_FEW, len(values) // 2)
-    return few and (different == [-1, 1] or different in [list(range(at, at + len(different))) for at in (0, 1)])
+def _looks_like_classes(values: Array) -> bool:
+    """Return whether `values` look like class labels: a few consecutive integers from 0 or 1, or -1 and 1."""
+    distinct = np.unique(values).tolist()
+    few = 1 < len(distinct) <= min(_MAX_CLASSES, len(values) // 2)
+    return few and (distinct == [-1, 1] or distinct in [list(range(start, start + len(distinct))) for start in (0, 1)])

@@ -28,23 +28,23 @@ from anabranch.data.tensors import Array
 from anabranch.errors import DataError
 
 _CHANNELS = (1, 3)
-_LONGEST = 4  # times as high as wide, or the other way round, is a picture at most
+_MAX_ASPECT_RATIO = 4  # Maximum ratio of the longer to the shorter side of an image.
 
 
 def channels_first(x: Array) -> Array:
-    """[n, h, w, 1] and [n, h, w, 3] as [n, 1, h, w] and [n, 3, h, w]; all else as it is.
+    """Convert channels-last images [n, h, w, 1 or 3] to [n, channels, h, w], and return other arrays unchanged.
 
-    Pictures have more than 3 rows and columns: so no [n, 3, h, w] is taken for channels that come last.
+    Height and width must exceed 3, so that [n, 3, h, w] is never mistaken for channels-last.
     """
     last = x.ndim == 4 and x.shape[3] in _CHANNELS and min(x.shape[1:3]) > max(_CHANNELS)
     return np.moveaxis(x, 3, 1) if last else x
 
 
 def examples_first(x: Array, y: Array | None, *, matlab: bool = False, like: Array | None = None) -> Array:
-    """`x` with the axis of its examples in front.
+    """Return `x` with the example axis first, moving it from the last position if necessary.
 
-    There are as many as labels `y`. Without labels they lie as those `like` which these are, and pictures from MATLAB
-    come last: [h, w, n], [h, w, channels, n].
+    The example axis is the one whose length matches the labels `y`. Without labels, the examples must have the same
+    shape as those of the array `like`. Without either, MATLAB images are assumed to be [h, w, n] or [h, w, c, n].
     """
     if y is not None:
         counts = {y.size} if y.ndim == 1 or 1 in y.shape else set(y.shape[:2])
@@ -52,31 +52,39 @@ def examples_first(x: Array, y: Array | None, *, matlab: bool = False, like: Arr
     elif like is not None:
         last = x.shape[1:] != like.shape[1:] and x.shape[:-1] == like.shape[1:]
     else:
-        last = matlab and _pictures_last(x.shape)
+        last = matlab and _has_examples_last(x.shape)
     return np.moveaxis(x, -1, 0) if last else x
 
 
 def doubtful_layout(shape: tuple[int, ...], path: Path, *, matlab: bool, behavior: Behavior) -> list[str]:
     """Return a note if unlabeled features may have their examples in columns, as is common in MATLAB."""
-    if matlab and len(shape) == 3 and max(shape[1:]) > _LONGEST * min(shape[1:]) and behavior.reject_unclear_layout:
+    if (
+        matlab
+        and len(shape) == 3
+        and max(shape[1:]) > _MAX_ASPECT_RATIO * min(shape[1:])
+        and behavior.reject_unclear_layout
+    ):
         raise DataError(
-            f"it is not clear where {path} has its examples, for its array {list(shape)} is neither a table nor "
-            "pictures: save it as [examples, features], with an array y of their labels."
+            f"Cannot determine which axis of the array {list(shape)} in {path} indexes the examples. Save it as "
+            "[examples, features], with the labels in an array y."
         )
     if len(shape) != 2:
         return []
     rows, columns = shape
     wide = rows < columns and not is_square(columns)
-    if matlab + wide + is_square(rows) < 2:  # each alone is chance
+    if matlab + wide + is_square(rows) < 2:  # One sign alone could be a coincidence.
         return []
     return [
-        f"{path} has no labels, and its {rows:,} rows are taken for the examples: if its {columns:,} columns are, "
-        "save it transposed."
+        f"{path} has no labels, so its {rows:,} rows are assumed to be the examples. If its {columns:,} columns are "
+        "the examples, save it transposed."
     ]
 
 
-def _pictures_last(shape: tuple[int, ...]) -> bool:
-    """Whether the first two are a picture's sides: alike, or not far from it and fewer than the examples would be."""
+def _has_examples_last(shape: tuple[int, ...]) -> bool:
+    """Return whether `shape` looks like images with the example axis last: [h, w, n] or [h, w, channels, n].
+
+    In three dimensions, the images must be square, or nearly square with sides much smaller than n.
+    """
     if len(shape) == 4:
         return shape[2] in _CHANNELS and shape[3] not in _CHANNELS and shape[1] not in _CHANNELS
     if len(shape) != 3:
@@ -86,12 +94,12 @@ def _pictures_last(shape: tuple[int, ...]) -> bool:
 
 
 def labels_first(y: Array, examples: int) -> Array:
-    """Labels [1, n] or one-hot [classes, n] with their rows in front; all others as they are."""
+    """Transpose labels of shape [1, n] or one-hot labels [classes, n], and return other labels unchanged."""
     return y.T if y.ndim == 2 and y.shape[0] != examples == y.shape[1] else y
 
 
 def unbatched(array: Array) -> Array:
-    """Hinton's batches [examples, values, batches] as [n, values]; an array without batches as it is."""
+    """Flatten Hinton's batch layout [batch size, features, batches] to [n, features]. Leave other arrays unchanged."""
     return array.transpose(2, 0, 1).reshape(-1, array.shape[1]) if array.ndim == 3 else array
 
 
@@ -105,24 +113,33 @@ def content_of(
     opened: Callable[[Path], Arrays] | None = None,
     behavior: Behavior = CURRENT,
 ) -> Content:
-    """What the arrays of `path` say; only those that are used are read.
+    """Select the features, labels and test set among the arrays of a file, and read only those arrays.
 
-    Features that are alone in their file have labels and a test part beside it, in files that are `opened` likewise.
+    If the file contains only features, the labels and test set are looked up in neighboring files, which are opened
+    with `open_arrays`.
     """
-    if opened is not None and _are_features(arrays) and behavior.find_sidecars:
+    if opened is not None and _has_only_features(arrays) and behavior.find_sidecars:
         ((name, x),) = arrays.items()
-        return with_others(x, path, _lone(opened), labels, matlab=matlab, images=_pictures(name), behavior=behavior)
+        return with_others(
+            x,
+            path,
+            _single_array_opener(opened),
+            labels,
+            matlab=matlab,
+            images=_indicates_images(name),
+            behavior=behavior,
+        )
     arrays, notes = joined(arrays, path)
     choice = choose(arrays, path, NO_LABELS if is_column(labels, arrays) else labels)
     read = {role: _read(arrays, name, path) for role, name in choice.names.items()}
-    images = _pictures(choice.names["x"])
+    images = _indicates_images(choice.names["x"])
     return in_layout(read, path, notes + choice.notes, labels, matlab=matlab, images=images, behavior=behavior)
 
 
 def with_others(
     x: Stored,
     path: Path,
-    header: Header,
+    read_header: Header,
     labels: str | None,
     *,
     matlab: bool = False,
@@ -130,13 +147,13 @@ def with_others(
     mapped: bool = False,
     behavior: Behavior = CURRENT,
 ) -> Content:
-    """Read the only array of `path`, and the labels and test data in the files beside it."""
-    others = beside(path, x, header, labels)
-    read = {role: fetch(header(file), "", file) for role, file in others.files.items()}
+    """Read the only array in `path` as features, and the labels and test set from neighboring files."""
+    sidecars = beside(path, x, read_header, labels)
+    read = {role: fetch(read_header(file), "", file) for role, file in sidecars.files.items()}
     return in_layout(
         {"x": fetch(x, "", path)} | read,
         path,
-        others.notes,
+        sidecars.notes,
         labels,
         matlab=matlab,
         images=images,
@@ -145,17 +162,17 @@ def with_others(
     )
 
 
-def _are_features(arrays: Arrays) -> bool:
-    """Whether there is one array, which is neither labels nor a part of a model."""
+def _has_only_features(arrays: Arrays) -> bool:
+    """Return whether a file contains exactly one array, which could be features rather than labels or model weights."""
     if len(arrays) != 1:
         return False
-    ((name, only),) = arrays.items()
-    named = meaning(name)
-    return only.wide and not never_guessed(name) and (named is None or named.role == "x" != named.word[:5] == "batch")
+    ((name, array),) = arrays.items()
+    info = meaning(name)
+    return array.wide and not never_guessed(name) and (info is None or info.role == "x" != info.word[:5] == "batch")
 
 
-def _lone(opened: Callable[[Path], Arrays]) -> Header:
-    """What opens a file of one array; an array without examples stands for several."""
+def _single_array_opener(opened: Callable[[Path], Arrays]) -> Header:
+    """Return a cached function that opens a file's only array, or gives an empty placeholder if it has several."""
 
     def header(path: Path) -> Stored:
         arrays = list(opened(path).values())
@@ -164,19 +181,19 @@ def _lone(opened: Callable[[Path], Arrays]) -> Header:
     return cache(header)
 
 
-def _pictures(name: str) -> bool:
-    named = meaning(name)
-    return named is not None and named.pictures
+def _indicates_images(name: str) -> bool:
+    info = meaning(name)
+    return info is not None and info.pictures
 
 
 def _read(arrays: Arrays, name: str, path: Path) -> Array:
     array = fetch(arrays[name], name, path)
-    named = meaning(name)
-    return unbatched(array) if named is not None and named.word.startswith("batch") else array
+    info = meaning(name)
+    return unbatched(array) if info is not None and info.word.startswith("batch") else array
 
 
 def in_layout(
-    found: dict[str, Array],
+    arrays: dict[str, Array],
     path: Path,
     notes: list[str],
     labels: str | None = None,
@@ -186,16 +203,19 @@ def in_layout(
     mapped: bool = False,
     behavior: Behavior = CURRENT,
 ) -> Content:
-    """Arrays by their roles as content, examples and channels first; `labels` that are no array are a column of `x`."""
-    if labels not in (None, NO_LABELS) and "y" not in found:
-        found = parted(found, str(labels), path)
-    x, x_test, y, y_test = (found.get(role) for role in ("x", "x_test", "y", "y_test"))
+    """Build a `Content` from arrays keyed by role (x, y, x_test, y_test), with examples first and channels first.
+
+    If `labels` is given but there is no label array, it selects a column of the features.
+    """
+    if labels not in (None, NO_LABELS) and "y" not in arrays:
+        arrays = parted(arrays, str(labels), path)
+    x, x_test, y, y_test = (arrays.get(role) for role in ("x", "x_test", "y", "y_test"))
     assert x is not None  # for the type checker
     if x.ndim == 0:
-        raise DataError(f"{path} holds a single number: features must be [n, features] or [n, height, width].")
-    as_stored, x = x, examples_first(x, y, matlab=matlab)
-    if x is not as_stored:
-        notes = [*notes, f"{path} holds its examples along the last axis, {list(as_stored.shape)}: they were turned."]
+        raise DataError(f"{path} contains a single number. Save features of shape [n, features] or [n, height, width].")
+    original, x = x, examples_first(x, y, matlab=matlab)
+    if x is not original:
+        notes = [*notes, f"{path} has shape {list(original.shape)}. Using the last axis as the example axis."]
     if y is None and labels is None:
         notes = [*notes, *doubtful_column(x, path), *doubtful_layout(x.shape, path, matlab=matlab, behavior=behavior)]
     if x_test is not None:
@@ -211,33 +231,38 @@ def in_layout(
     )
 
 
-_NAME = re.compile(r"(train|test)_?(\d+)", re.IGNORECASE)
+_CLASS_ARRAY_NAME = re.compile(r"(train|test)_?(\d+)", re.IGNORECASE)
 
 
 def joined(arrays: Arrays, path: Path) -> tuple[Arrays, list[str]]:
-    """These arrays with those of the single classes as x_train, y_train, x_test and y_test; and a sentence about it."""
-    parts: dict[str, dict[int, str]] = {}
+    """Merge per-class arrays (train0, train1, ..., test0, ...) into x_train, y_train, x_test and y_test.
+
+    Returns the new arrays and a note for the user, or the unchanged arrays and no note if there is nothing to merge.
+    """
+    splits: dict[str, dict[int, str]] = {}
     for name, array in arrays.items():
-        if (found := _NAME.fullmatch(name)) and array.kind == "numbers" and len(array.shape) > 1:
-            parts.setdefault(found[1].lower(), {})[int(found[2])] = name
-    single = {name for names in parts.values() for name in names.values()}
-    widths = sorted({arrays[name].shape[1:] for name in single})
-    if len(parts.get("train", ())) < 2 or len(widths) != 1 or any(meaning(name) for name in arrays):
+        if (match := _CLASS_ARRAY_NAME.fullmatch(name)) and array.kind == "numbers" and len(array.shape) > 1:
+            splits.setdefault(match[1].lower(), {})[int(match[2])] = name
+    per_class = {name for names in splits.values() for name in names.values()}
+    widths = sorted({arrays[name].shape[1:] for name in per_class})
+    if len(splits.get("train", ())) < 2 or len(widths) != 1 or any(meaning(name) for name in arrays):
         return arrays, []
-    found_parts: dict[str, Stored] = {name: array for name, array in arrays.items() if name not in single}
-    for part, names in parts.items():
-        of_classes = {number: arrays[name] for number, name in sorted(names.items())}
-        rows = sum(array.shape[0] for array in of_classes.values())
-        size = sum(array.size for array in of_classes.values())
-        found_parts[f"x_{part}"] = Stored((rows, *widths[0]), "numbers", 2 * size, partial(_features, of_classes, path))
-        found_parts[f"y_{part}"] = Stored((rows,), "numbers", 8 * rows, partial(_labels, of_classes))
-    first, last = (parts["train"][number] for number in (min(parts["train"]), max(parts["train"])))
-    return found_parts, [f"{path} has an array for each class: the numbers in {first} to {last} are the labels."]
+    merged: dict[str, Stored] = {name: array for name, array in arrays.items() if name not in per_class}
+    for split, names in splits.items():
+        class_arrays = {number: arrays[name] for number, name in sorted(names.items())}
+        rows = sum(array.shape[0] for array in class_arrays.values())
+        size = sum(array.size for array in class_arrays.values())
+        merged[f"x_{split}"] = Stored(
+            (rows, *widths[0]), "numbers", 2 * size, partial(_concatenate_classes, class_arrays, path)
+        )
+        merged[f"y_{split}"] = Stored((rows,), "numbers", 8 * rows, partial(_repeat_class_labels, class_arrays))
+    first, last = (splits["train"][number] for number in (min(splits["train"]), max(splits["train"])))
+    return merged, [f"{path} has one array per class, {first} to {last}. Using their numbers as labels."]
 
 
-def _features(of_classes: dict[int, Stored], path: Path) -> Array:
-    return np.concatenate([fetch(array, f"class {number}", path) for number, array in of_classes.items()])
+def _concatenate_classes(class_arrays: dict[int, Stored], path: Path) -> Array:
+    return np.concatenate([fetch(array, f"class {number}", path) for number, array in class_arrays.items()])
 
 
-def _labels(of_classes: dict[int, Stored]) -> Array:
-    return np.repeat(list(of_classes), [array.shape[0] for array in of_classes.values()])
+def _repeat_class_labels(class_arrays: dict[int, Stored]) -> Array:
+    return np.repeat(list(class_arrays), [array.shape[0] for array in class_arrays.values()])

@@ -1,4 +1,4 @@
-"""NumPy files: `.npz` with features and labels, and `.npy` with features, which may be too large for the memory."""
+"""Readers for NumPy's `.npz` archives and `.npy` files. Large `.npy` files are memory-mapped."""
 
 import zipfile
 from collections.abc import Callable
@@ -19,54 +19,49 @@ from anabranch.utils.status import with_progress
 
 MAP_ABOVE_BYTES = 256 << 20
 
-_ARRAY, _ARCHIVE = b"\x93NUMPY", b"PK"  # how the files begin, whatever they are called
+_NPY_MAGIC, _ZIP_MAGIC = b"\x93NUMPY", b"PK"  # File signatures, which take precedence over the extension.
 _BLOCK = 16 << 20
 
 
 def read_npz(path: Path, labels: str | None = None, /, *, behavior: Behavior = CURRENT) -> Content:
-    """Features, labels and perhaps a test part, by the names of the arrays; only those are read.
-
-    Raises:
-        DataError: the file is damaged, or has no features.
-        UsageError: it may not be read, has no array `labels`, or there is not enough memory.
-    """
-    if _begins(path, _ARRAY):
+    """Read features, labels and an optional test set from a `.npz` file. Only the arrays selected by name are read."""
+    if _starts_with(path, _NPY_MAGIC):
         return read_npy(path, labels)
-    return content_of(_members(path), path, labels, opened=_members, behavior=behavior)
+    return content_of(_open_npz(path), path, labels, opened=_open_npz, behavior=behavior)
 
 
-def _members(path: Path) -> Arrays:
-    """The arrays of an archive, which stays open as long as they are wanted."""
+def _open_npz(path: Path) -> Arrays:
+    """Return lazy handles to the arrays in a `.npz` archive, which stays open while they are referenced."""
     with reading(path):
         archive = zipfile.ZipFile(path)
     members = [name for name in archive.namelist() if name.endswith(".npy")]
     if {"format.npy", "shape.npy", "data.npy"} <= set(members):
         raise DataError(
-            f"{path} holds a sparse matrix of SciPy: save it in full, with its labels, by "
-            "numpy.savez(…, x=matrix.toarray(), y=labels)."
+            f"{path} contains a SciPy sparse matrix, which is not supported. Save it as a dense array with: "
+            "numpy.savez(…, x=matrix.toarray(), y=labels)"
         )
-    return {name.removesuffix(".npy"): _member(archive, name, path) for name in members}
+    return {name.removesuffix(".npy"): _wrap_member(archive, name, path) for name in members}
 
 
-def _begins(path: Path, magic: bytes) -> bool:
+def _starts_with(path: Path, magic: bytes) -> bool:
     with reading(path), path.open("rb") as file:
         return file.read(len(magic)) == magic
 
 
-def _member(archive: zipfile.ZipFile, name: str, path: Path) -> Stored:
+def _wrap_member(archive: zipfile.ZipFile, name: str, path: Path) -> Stored:
     def read() -> Array:
         with archive.open(name) as file:
-            shape, fortran, dtype = _header(file)
-            _check_whole(path, prod(shape) * dtype.itemsize, archive.getinfo(name).file_size - file.tell())
-            return _values(file, shape, fortran, dtype, f"reading {path.name}")
+            shape, fortran, dtype = _read_header(file)
+            _check_not_truncated(path, prod(shape) * dtype.itemsize, archive.getinfo(name).file_size - file.tell())
+            return _read_values(file, shape, fortran, dtype, f"reading {path.name}")
 
     with reading(path), archive.open(name) as file:
-        shape, _, dtype = _header(file)
+        shape, _, dtype = _read_header(file)
     return header(shape, dtype, read)
 
 
-def _header(file: IO[bytes]) -> tuple[tuple[int, ...], bool, np.dtype[Any]]:
-    """Shape, whether it is in Fortran order, and type."""
+def _read_header(file: IO[bytes]) -> tuple[tuple[int, ...], bool, np.dtype[Any]]:
+    """Read a `.npy` header and return the shape, whether the array is in Fortran order, and the dtype."""
     version = np.lib.format.read_magic(file)
     read: Callable[..., tuple[tuple[int, ...], bool, np.dtype[Any]]] = (
         np.lib.format.read_array_header_1_0 if version == (1, 0) else np.lib.format.read_array_header_2_0
@@ -74,58 +69,58 @@ def _header(file: IO[bytes]) -> tuple[tuple[int, ...], bool, np.dtype[Any]]:
     return read(file)
 
 
-def _check_whole(path: Path, promised: int, held: int) -> None:
-    """Refuse a file that is cut off, before memory is asked for: so much may be promised that there is too little."""
-    if promised > held:
+def _check_not_truncated(path: Path, expected_bytes: int, actual_bytes: int) -> None:
+    """Raise `DataError` if a file is truncated, before allocating the possibly huge array that its header declares."""
+    if expected_bytes > actual_bytes:
         raise DataError(
-            f"{path} is damaged: its header promises {promised:,} bytes, and it holds {held:,}; save or fetch it again."
+            f"{path} is truncated: its header declares {expected_bytes:,} bytes, but it contains {actual_bytes:,}. "
+            "Save or download it again."
         )
 
 
-def _values(file: IO[bytes], shape: tuple[int, ...], fortran: bool, dtype: np.dtype[Any], what: str) -> Array:
-    """The values after the header, read block by block into their place: there is no second copy."""
+def _read_values(
+    file: IO[bytes], shape: tuple[int, ...], fortran: bool, dtype: np.dtype[Any], description: str
+) -> Array:
+    """Read the values after a `.npy` header block by block into a preallocated array, to avoid a second copy."""
     array: Array = np.empty(shape, dtype, order="F" if fortran else "C")
-    room: Array = array.reshape(-1, order="A").view(np.uint8) if array.nbytes else np.empty(0, np.uint8)
-    for start in with_progress(range(0, len(room), _BLOCK), -(-len(room) // _BLOCK), what):
-        block = file.read(min(_BLOCK, len(room) - start))
-        if len(block) < min(_BLOCK, len(room) - start):
-            raise EOFError("it ends too early")
-        room[start : start + len(block)] = np.frombuffer(block, np.uint8)
+    buffer: Array = array.reshape(-1, order="A").view(np.uint8) if array.nbytes else np.empty(0, np.uint8)
+    for start in with_progress(range(0, len(buffer), _BLOCK), -(-len(buffer) // _BLOCK), description):
+        block = file.read(min(_BLOCK, len(buffer) - start))
+        if len(block) < min(_BLOCK, len(buffer) - start):
+            raise EOFError("unexpected end of file")
+        buffer[start : start + len(block)] = np.frombuffer(block, np.uint8)
     return array
 
 
 def read_npy(
     path: Path, labels: str | None = None, /, *, map_above_bytes: int = MAP_ABOVE_BYTES, behavior: Behavior = CURRENT
 ) -> Content:
-    """Features [n, ...] from NAME.npy, with labels [n] from NAME.labels.npy or another usual name beside it.
+    """Read features [n, ...] from a `.npy` file, and the labels and test set from neighboring files.
 
-    So y_train.npy belongs to x_train.npy, and x_test.npy with y_test.npy is the test part.
+    The labels of NAME.npy are in NAME.labels.npy or in a file with another standard name. For example, x_train.npy is
+    paired with y_train.npy, and x_test.npy and y_test.npy form the test set.
 
-    A file of more than `map_above_bytes` stays on the disk and is mapped into memory; rows are read as they are used.
-    (Saved in Fortran order, or of a type that torch cannot use, it must be read whole all the same.)
-
-    Raises:
-        DataError: a file is damaged.
-        UsageError: a file may not be read, there is no file `labels`, or there is not enough memory.
+    A file larger than `map_above_bytes` is memory-mapped, so that rows are read on demand. It must still be read
+    completely if it is in Fortran order or has a dtype that torch does not support.
     """
-    if _begins(path, _ARCHIVE):
+    if _starts_with(path, _ZIP_MAGIC):
         return read_npz(path, labels, behavior=behavior)
-    opened = partial(_npy, map_above_bytes=map_above_bytes)
-    return with_others(opened(path), path, opened, labels, mapped=path.stat().st_size > map_above_bytes)
+    open_array = partial(_open_npy, map_above_bytes=map_above_bytes)
+    return with_others(open_array(path), path, open_array, labels, mapped=path.stat().st_size > map_above_bytes)
 
 
-def _npy(path: Path, *, map_above_bytes: int) -> Stored:
+def _open_npy(path: Path, *, map_above_bytes: int) -> Stored:
     def read() -> Array:
-        _check_whole(path, prod(shape) * dtype.itemsize, held)
+        _check_not_truncated(path, prod(shape) * dtype.itemsize, actual_bytes)
         if path.stat().st_size > map_above_bytes:
             # Copy-on-write: torch warns about read-only memory, and a stray write must not reach the user's file.
             return np.asarray(np.load(path, mmap_mode="c", allow_pickle=False))
         with path.open("rb") as file:
             return np.asarray(np.load(file, allow_pickle=False))
 
-    if not _begins(path, _ARRAY):
-        raise DataError(f"{path} is no NumPy file, or is damaged: save it again with numpy.save.")
+    if not _starts_with(path, _NPY_MAGIC):
+        raise DataError(f"{path} is not a valid NumPy file. Save it again with numpy.save.")
     with reading(path), path.open("rb") as file:
-        shape, _, dtype = _header(file)
-        held = path.stat().st_size - file.tell()
+        shape, _, dtype = _read_header(file)
+        actual_bytes = path.stat().st_size - file.tell()
     return header(shape, dtype, read)

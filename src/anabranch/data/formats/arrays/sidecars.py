@@ -1,4 +1,4 @@
-"""Labels and a test part that lie in files of their own, beside a file of features: y_train.npy beside x_train.npy."""
+"""Discovery of sidecar files: labels and test data stored next to a feature file, as y_train.npy is for x_train.npy."""
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -13,131 +13,144 @@ Header = Callable[[Path], Stored]
 
 @dataclass(frozen=True)
 class Sidecars:
-    """Files by the roles of their arrays (y, x_test, y_test), and sentences about what was guessed or is not used."""
+    """The label and test files found next to a feature file, by role (y, x_test, y_test), with notes for the user."""
 
     files: dict[str, Path] = field(default_factory=dict)
     notes: list[str] = field(default_factory=list)
 
 
-def beside(path: Path, x: Stored, header: Header, labels: str | None = None) -> Sidecars:
-    """What belongs to the features `x` of `path`; `header` opens a file of its kind, `labels` names that of the labels.
+def beside(path: Path, x: Stored, read_header: Header, labels: str | None = None) -> Sidecars:
+    """Find the label and test files in the same folder as the feature file `path`.
 
-    Raises:
-        DataError: two files have its labels.
-        UsageError: there is no file `labels`, or a file may not be read.
+    Args:
+        path: File that contains the features.
+        x: Feature array in `path`.
+        read_header: Function that opens a file of the same format without reading its values.
+        labels: Name of the label file, a column position, or "none". Default: detect the file by its name.
     """
     files: dict[str, Path] = {}
     notes: list[str] = []
-    others = _others(path)
+    others = _sibling_files(path)
     if is_column(labels, (file.stem for file in others)):
         labels = NO_LABELS
-    if (y := labels_beside(path, x, header, labels, notes)) is not None:
+    if (y := labels_beside(path, x, read_header, labels, notes)) is not None:
         files["y"] = y
-    x_test = _test(path, x, others, header)
+    x_test = _find_test_file(path, x, others, read_header)
     if x_test is not None:
-        y_test = None if labels == NO_LABELS else _labels(x_test, header(x_test), others, header, notes)
+        y_test = (
+            None if labels == NO_LABELS else _guess_label_file(x_test, read_header(x_test), others, read_header, notes)
+        )
         if ("y" in files) == (y_test is not None):
             files |= {"x_test": x_test} | ({} if y_test is None else {"y_test": y_test})
         else:
-            notes.append(f"not used beside {path}: {x_test.name}, since only one of the two has labels.")
-    sure = {_own_labels(path)} | ({files["y"]} if labels is not None and "y" in files else set())
-    says = {"y": "its labels", "x_test": "its test part", "y_test": "the labels of that"}
+            notes.append(f"Ignoring {x_test.name} next to {path}, because only one of the two has labels.")
+    explicit = {_default_label_path(path)} | ({files["y"]} if labels is not None and "y" in files else set())
+    descriptions = {"y": "labels", "x_test": "test features", "y_test": "test labels"}
     guessed = [
-        f"{files[role].name} as {what}" for role, what in says.items() if role in files and files[role] not in sure
+        f"{files[role].name} as {description}"
+        for role, description in descriptions.items()
+        if role in files and files[role] not in explicit
     ]
     if guessed:
-        notes.insert(0, f"used beside {path}: {', '.join(guessed)}.")
-    if held := _validation(path, others):
-        notes.append(f"not used beside {path}: {listed(held)}, a validation part.")
+        notes.insert(0, f"Using {', '.join(guessed)} for {path}.")
+    if validation := _find_validation_files(path, others):
+        notes.append(f"Ignoring the validation set next to {path} ({listed(validation)}).")
     return Sidecars(files, notes)
 
 
-def labels_beside(path: Path, x: Stored, header: Header, labels: str | None, notes: list[str]) -> Path | None:
-    """The file beside `path` that has its labels, as for `beside`; `notes` gets sentences about what does not fit."""
+def labels_beside(path: Path, x: Stored, read_header: Header, labels: str | None, notes: list[str]) -> Path | None:
+    """Return the label file for the features in `path`, or None. Files of the wrong shape are reported in `notes`."""
     if labels is None:
-        return _labels(path, x, _others(path), header, notes)
-    return None if labels == NO_LABELS else _of_user(path, _others(path), labels)
+        return _guess_label_file(path, x, _sibling_files(path), read_header, notes)
+    return None if labels == NO_LABELS else _resolve_label_file(path, _sibling_files(path), labels)
 
 
-def _others(path: Path) -> list[Path]:
+def _sibling_files(path: Path) -> list[Path]:
     return sorted(file for file in path.parent.glob("*") if file.suffix == path.suffix and file != path)
 
 
-def _of_user(path: Path, others: list[Path], labels: str) -> Path:
+def _resolve_label_file(path: Path, others: list[Path], labels: str) -> Path:
     names = (labels, labels + path.suffix)
-    found = next((file for name in names if (file := path.parent / name).is_file()), None)
-    if found is None:
+    label_file = next((file for name in names if (file := path.parent / name).is_file()), None)
+    if label_file is None:
         raise UsageError(
-            f"there is no file {path.parent / labels} for {flag('labels')}: name the file beside {path.name} that has "
-            f"its labels ({listed(file.name for file in others) or 'none is there'}), or {NO_LABELS}."
+            f"Label file {path.parent / labels} does not exist. Pass the name of a file next to {path.name} "
+            f"(found: {listed(file.name for file in others) or 'no files'}), or {flag('labels', NO_LABELS)}."
         )
-    return found
+    return label_file
 
 
-def _own_labels(path: Path) -> Path:
+def _default_label_path(path: Path) -> Path:
     return path.with_suffix(f".labels{path.suffix}")
 
 
-def _labels(path: Path, x: Stored, others: list[Path], header: Header, notes: list[str]) -> Path | None:
-    """The labels of the features `x` of `path`: NAME.labels.npy, NAME_labels.npy, y_train.npy for x_train.npy."""
-    if _own_labels(path) in others:
-        return _own_labels(path)
-    stem, part, before = plain(path.stem), *_place(path)
-    ranks: dict[tuple[int, bool], list[Path]] = {}
+def _guess_label_file(path: Path, x: Stored, others: list[Path], read_header: Header, notes: list[str]) -> Path | None:
+    """Find the label file for `path` by name and shape: NAME.labels.npy, NAME_labels.npy, or y_train for x_train."""
+    if _default_label_path(path) in others:
+        return _default_label_path(path)
+    stem, split, prefix = plain(path.stem), *_split_and_prefix(path)
+    candidates: dict[tuple[int, bool], list[Path]] = {}
     for file in others:
-        found = meaning(file.stem)
-        if found is None or found.role != "y":
+        info = meaning(file.stem)
+        if info is None or info.role != "y":
             continue
         name = plain(file.stem)
-        if (name.startswith(stem) and says_labels(name.removeprefix(stem))) or name == _like(path, found.word):
-            ranks.setdefault((0, found.weak), []).append(file)
-        elif found.part == part and found.before in ("", before):
-            ranks.setdefault((1 if found.before == before else 2, found.weak), []).append(file)
-    for files in (ranks[rank] for rank in sorted(ranks)):
-        fitting = [file for file in files if rows_fit(header(file), x)]
-        if len(fitting) > 1:
+        if (name.startswith(stem) and says_labels(name.removeprefix(stem))) or name == _matching_label_name(
+            path, info.word
+        ):
+            candidates.setdefault((0, info.weak), []).append(file)
+        elif info.part == split and info.before in ("", prefix):
+            candidates.setdefault((1 if info.before == prefix else 2, info.weak), []).append(file)
+    for files in (candidates[rank] for rank in sorted(candidates)):
+        matching = [file for file in files if rows_fit(read_header(file), x)]
+        if len(matching) > 1:
             raise DataError(
-                f"both {fitting[0]} and {fitting[1].name} have labels for {path.name}: say which by {flag('labels')}."
+                f"Both {matching[0]} and {matching[1].name} could be the labels for {path.name}. Select one with "
+                f"{flag('labels')}."
             )
-        if fitting:
-            return fitting[0]
+        if matching:
+            return matching[0]
         notes.append(
-            f"not used beside {path}: {files[0].name}, of shape {list(header(files[0]).shape)} for features of shape "
-            f"{list(x.shape)}."
+            f"Ignoring {files[0].name} next to {path}, because its shape {list(read_header(files[0]).shape)} does "
+            f"not match the features of shape {list(x.shape)}."
         )
     return None
 
 
-def _like(path: Path, word: str) -> str:
-    """The name of labels that is as that of the features: of `x_train`, with the word y, ytrain."""
-    found = meaning(path.stem)
-    return plain(path.stem).replace(found.word, word, 1) if found is not None and found.word else ""
+def _matching_label_name(path: Path, word: str) -> str:
+    """Return the normalized name of a feature file with `word` in place of its role: "ytrain" for `x_train` and "y"."""
+    info = meaning(path.stem)
+    return plain(path.stem).replace(info.word, word, 1) if info is not None and info.word else ""
 
 
-def _test(path: Path, x: Stored, others: list[Path], header: Header) -> Path | None:
-    """Features of the test part that belong to the training part `x` of `path`."""
-    own = meaning(path.stem)
-    if own is not None and own.part != "train":
+def _find_test_file(path: Path, x: Stored, others: list[Path], read_header: Header) -> Path | None:
+    """Return the file with the test features for the training features in `path`, if exactly one file matches."""
+    info = meaning(path.stem)
+    if info is not None and info.part != "train":
         return None
-    before = {plain(path.stem)} if own is None else {plain(path.stem), own.before}
-    found = [file for file in others if _is_test(meaning(file.stem), before)]
-    fitting = [file for file in found if header(file).shape[1:] == x.shape[1:]]
-    return fitting[0] if len(fitting) == 1 else None
+    prefixes = {plain(path.stem)} if info is None else {plain(path.stem), info.before}
+    candidates = [file for file in others if _is_test(meaning(file.stem), prefixes)]
+    matching = [file for file in candidates if read_header(file).shape[1:] == x.shape[1:]]
+    return matching[0] if len(matching) == 1 else None
 
 
-def _validation(path: Path, others: list[Path]) -> list[str]:
-    """The files of a validation part that belongs to the training part `path`."""
-    own = meaning(path.stem)
-    found = {file.name: meaning(file.stem) for file in others} if own is not None and own.part == "train" else {}
-    same = own and own.before
-    return [name for name, each in found.items() if each and (each.part, each.before) == ("validation", same)]
+def _find_validation_files(path: Path, others: list[Path]) -> list[str]:
+    """Return the names of the validation files that belong to the training file `path`."""
+    info = meaning(path.stem)
+    other_infos = (
+        {file.name: meaning(file.stem) for file in others} if info is not None and info.part == "train" else {}
+    )
+    prefix = info and info.before
+    return [
+        name for name, other in other_infos.items() if other and (other.part, other.before) == ("validation", prefix)
+    ]
 
 
-def _is_test(found: Meaning | None, before: set[str]) -> bool:
-    return found is not None and (found.role, found.part) == ("x", "test") and found.before in before
+def _is_test(info: Meaning | None, prefixes: set[str]) -> bool:
+    return info is not None and (info.role, info.part) == ("x", "test") and info.before in prefixes
 
 
-def _place(path: Path) -> tuple[str, str]:
-    """The part that a file's name says, and the words before that: those of `mnist_x_train` are train and mnist."""
-    found = meaning(path.stem)
-    return ("train", "") if found is None else (found.part, found.before)
+def _split_and_prefix(path: Path) -> tuple[str, str]:
+    """Return the dataset split and the prefix in a file name: ("train", "mnist") for `mnist_x_train`."""
+    info = meaning(path.stem)
+    return ("train", "") if info is None else (info.part, info.before)

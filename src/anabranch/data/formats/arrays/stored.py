@@ -1,4 +1,4 @@
-"""Arrays that lie in files: known by their headers, and read when they are wanted."""
+"""Lazy handles to arrays in files, and the conversion of read failures to user-facing errors."""
 
 import errno
 import re
@@ -17,19 +17,27 @@ from anabranch.errors import AnabranchError, DataError, UsageError
 
 Kind = Literal["numbers", "text", "objects"]
 
-_LISTED = 5  # names in a sentence
-_SAVED = {  # what keeps a variable's values, by its class
-    "categorical": "double({0}) in its place",
-    "string": "cellstr({0}) in its place",
-    "table": "table2array({0}) in its place",
-    "datetime": "datenum({0}) in its place",
+_MAX_LISTED = 5  # Maximum number of names in a message.
+_MATLAB_CONVERSIONS = {  # The MATLAB expression that converts a variable of each class to a readable array.
+    "categorical": "double({0})",
+    "string": "cellstr({0})",
+    "table": "table2array({0})",
+    "datetime": "datenum({0})",
 }
-NO_MEMORY = ("alloc_cpu", "can't allocate memory", "Cannot allocate memory", "not enough memory")  # in torch's words
+NO_MEMORY = ("alloc_cpu", "can't allocate memory", "Cannot allocate memory", "not enough memory")  # torch's messages
 
 
 @dataclass(frozen=True)
 class Stored:
-    """An array that is not read yet. `size` is in bytes, once it is read; `unread` says why it never is."""
+    """A lazy handle to an array in a file, whose shape and type are known before its values are read.
+
+    Attributes:
+        shape: Shape of the array.
+        kind: Type of the values.
+        size: Size in bytes once the array is in memory.
+        read: Function that reads the values.
+        unreadable_reason: Why the array cannot be read, as a phrase that follows its name. Empty otherwise.
+    """
 
     shape: tuple[int, ...]
     kind: Kind
@@ -39,12 +47,12 @@ class Stored:
 
     @property
     def lone(self) -> bool:
-        """Whether it is [n], [n, 1] or [1, n]."""
+        """Whether the array has shape [n], [n, 1] or [1, n]."""
         return len(self.shape) == 1 or (len(self.shape) == 2 and 1 in self.shape)
 
     @property
     def wide(self) -> bool:
-        """Whether it may be features: numbers, several for each example."""
+        """Whether the array could be features: it is numeric and has several values per example."""
         return self.kind == "numbers" and len(self.shape) > 1 and not self.lone
 
 
@@ -52,95 +60,101 @@ Arrays = Mapping[str, Stored]
 
 
 def of_matlab(name: str, kind: str) -> Stored:
-    """A variable of MATLAB's younger classes, whose content lies elsewhere in the file, in no form that others know."""
-    save = _SAVED.get(kind, "its numbers, or a cell array of its text").format(name)
+    """Return a placeholder for a MATLAB object, such as a table or string, whose format only MATLAB can read."""
+    save = _MATLAB_CONVERSIONS.get(kind, "a numeric array or a cell array of text").format(name)
     return Stored(
-        (), "objects", 0, lambda: np.empty(0), f"is of MATLAB's class {kind}, which it alone reads: save {save}"
+        (), "objects", 0, lambda: np.empty(0), f"is a MATLAB {kind}, which only MATLAB can read. Save {save} instead"
     )
 
 
 def stored(array: Array) -> Stored:
-    """An array that has been read already."""
+    """Wrap an array that is already in memory in a `StoredArray`."""
     return Stored(array.shape, kind(array.dtype), array.nbytes, lambda: array)
 
 
 def header(shape: Iterable[int], dtype: np.dtype[np.generic], read: Callable[[], Array]) -> Stored:
-    """An array by what its header says."""
+    """Create a lazy array handle from the shape and dtype in a file header, and a function that reads the values."""
     shape = tuple(shape)
     return Stored(shape, kind(dtype), prod(shape) * dtype.itemsize, read)
 
 
 def kind(dtype: np.dtype[np.generic]) -> Kind:
-    """What values of this type are."""
+    """Classify a NumPy dtype as "numbers", "text" or "objects"."""
     return "numbers" if dtype.kind in "biufc" else "text" if dtype.kind in "SU" else "objects"
 
 
 def fetch(array: Stored, name: str, path: Path) -> Array:
-    """The values of the array `name` of `path`."""
+    """Read the values of the array `name` in the file `path`, raising `DataError` unless they are numbers or text."""
     if array.kind != "objects":
         with reading(path, name, array.size):
-            found = array.read()
-        if kind(found.dtype) != "objects":
-            return found
+            values = array.read()
+        if kind(values.dtype) != "objects":
+            return values
     if array.unread:
-        raise DataError(f"{_named(name, path)} {array.unread}.")
+        raise DataError(f"{_describe_array(name, path)} {array.unread}.")
     raise DataError(
-        f"{_named(name, path)} holds objects, cells or records, which are not read: save it as an array of numbers or "
-        "of text, in Python by astype(str)."
+        f"Cannot read {_describe_array(name, path)}, because it contains objects, cells or records. Save it as an "
+        "array of numbers or strings, for example with astype(str) in NumPy."
     )
 
 
 @contextmanager
 def reading(path: Path, name: str = "", size: int | None = None) -> Iterator[None]:
-    """Whatever fails in here ends in one sentence about `path`, and the array `name` of `size` bytes in it."""
+    """Convert any exception raised while reading `path` to a `DataError` or `UsageError`.
+
+    The array's `name` and its `size` in bytes are used in the out-of-memory message.
+    """
     try:
         yield
     except AnabranchError:
         raise
     except FileNotFoundError as error:
-        raise UsageError(f"there is no file {path}: check the path.") from error
+        raise UsageError(f"File {path} does not exist. Check the path.") from error
     except PermissionError as error:
-        raise UsageError(f"{path} cannot be read: check its permissions.") from error
+        raise UsageError(f"Cannot read {path}. Check its permissions.") from error
     except MemoryError as error:
-        raise _no_memory(path, name, size) from error
-    except Exception as error:  # parsers turn damaged files into almost any exception
-        if any(words in str(error) for words in NO_MEMORY):
-            raise _no_memory(path, name, size) from error
-        if isinstance(error, OSError) and error.errno not in (None, errno.EINVAL):  # torch seeks before the start
-            raise UsageError(f"{path} cannot be read ({error.strerror}): check the disk, or copy it again.") from error
-        raise DataError(f"{path} is damaged ({_reason(error)}): save or fetch it again.") from error
+        raise _out_of_memory_error(path, name, size) from error
+    except Exception as error:  # Parsers raise almost any exception on a corrupt file.
+        if any(pattern in str(error) for pattern in NO_MEMORY):
+            raise _out_of_memory_error(path, name, size) from error
+        # EINVAL indicates corruption: torch seeks to a position before the start of a truncated file.
+        if isinstance(error, OSError) and error.errno not in (None, errno.EINVAL):
+            raise UsageError(
+                f"Cannot read {path} ({error.strerror}). Check the disk, or copy the file again."
+            ) from error
+        raise DataError(f"{path} is corrupt ({_summarize_error(error)}). Save or download it again.") from error
 
 
-def _reason(error: Exception) -> str:
-    """The first sentence of an error; its kind where it is no sentence, as of a KeyError."""
+def _summarize_error(error: Exception) -> str:
+    """Return the first sentence of an error message, or the exception type if it is one word, as for a KeyError."""
     first = re.split(r"\. |\n", str(error).strip())[0].rstrip(".:")
     return shorten(first, 120, placeholder=" …") if " " in first else type(error).__name__
 
 
-def _no_memory(path: Path, name: str, size: int | None) -> UsageError:
+def _out_of_memory_error(path: Path, name: str, size: int | None) -> UsageError:
     needed = path.stat().st_size if size is None else size
-    remedy = "use" if path.suffix == ".npy" else "save its features as a .npy file, which is read as it is used, or use"
+    remedy = "Use" if path.suffix == ".npy" else "Save the features as a .npy file, which is read on demand, or use"
     return UsageError(
-        f"there is not enough memory to read {_named(name, path)}, which takes {_bytes(needed)}: {remedy} a machine "
-        "with more."
+        f"Not enough memory to read {_describe_array(name, path)}, which needs {_format_bytes(needed)}. "
+        f"{remedy} a machine with more memory."
     )
 
 
-def _named(name: str, path: Path) -> str:
-    return f"'{name}' of {path}" if name else str(path)
+def _describe_array(name: str, path: Path) -> str:
+    return f"'{name}' in {path}" if name else str(path)
 
 
-def _bytes(size: int) -> str:
+def _format_bytes(size: int) -> str:
     return f"{size / 1e9:.1f} GB" if size >= 1e9 else f"{max(1, round(size / 1e6))} MB"
 
 
 def listed(names: Iterable[str]) -> str:
-    """Up to five names, and how many more there are."""
-    every = list(names)
-    more = f" and {len(every) - _LISTED} more" if len(every) > _LISTED else ""
-    return ", ".join(every[:_LISTED]) + more
+    """Join the first five names with commas, and summarize the rest as 'and N more'."""
+    all_names = list(names)
+    more = f" and {len(all_names) - _MAX_LISTED} more" if len(all_names) > _MAX_LISTED else ""
+    return ", ".join(all_names[:_MAX_LISTED]) + more
 
 
 def shapes(arrays: Arrays) -> str:
-    """Up to five arrays by names and shapes: 'a [4, 3], b [4]'."""
+    """Format the names and shapes of up to five arrays, as in 'a [4, 3], b [4]'."""
     return listed(f"{name} {list(array.shape)}" for name, array in arrays.items())

@@ -1,4 +1,4 @@
-"""Files of tensors: `.pt` and `.pth` as torch.save writes them, and `.safetensors`. Nothing in them is run."""
+"""Readers for `torch.save` files (`.pt`, `.pth`) and `.safetensors` files. No code in a file is ever executed."""
 
 import re
 import zipfile
@@ -23,155 +23,149 @@ from anabranch.data.formats.content import Content
 from anabranch.data.tensors import Array
 from anabranch.errors import DataError
 
-_LONE = ""  # the name of a tensor that is all that a file holds
+_SINGLE_TENSOR = ""  # The name given to the tensor of a file that contains nothing else.
 
 
 def read_torch(path: Path, labels: str | None = None, /, *, behavior: Behavior = CURRENT) -> Content:
-    """Tensors by their names in a dict, or by their order: (x, y), as torchvision's training.pt with test.pt beside it.
+    """Read features, labels and an optional test set from a file written by `torch.save`.
 
-    A tensor alone has its labels and its test part beside it, as a .npy file has.
-
-    Raises:
-        DataError: the file is damaged, holds Python objects, or no features.
-        UsageError: it may not be read, has no tensor `labels`, or there is not enough memory.
+    Tensors are identified by their keys in a dict, or by their order in a tuple such as (x, y). The test set may be in
+    a neighboring file, as with torchvision's training.pt and test.pt. If the file contains a single tensor, the labels
+    and test set are looked up in neighboring files, as for `.npy` files.
     """
-    arrays = _arrays(path)
-    mapped = _large(path)
-    if _LONE in arrays:
-        return with_others(arrays[_LONE], path, cache(_lone), labels, mapped=mapped)
-    content = content_of(arrays, path, labels, opened=_arrays, behavior=behavior)
-    return replace(_with_test(content, path, labels), mapped=mapped)
+    arrays = _load_arrays(path)
+    mapped = _should_mmap(path)
+    if _SINGLE_TENSOR in arrays:
+        return with_others(arrays[_SINGLE_TENSOR], path, cache(_load_single_tensor), labels, mapped=mapped)
+    content = content_of(arrays, path, labels, opened=_load_arrays, behavior=behavior)
+    return replace(_add_test_set(content, path, labels), mapped=mapped)
 
 
 def read_safetensors(path: Path, labels: str | None = None, /) -> Content:
-    """Features, labels and perhaps a test part, by the names of the tensors; only those are read.
-
-    Raises:
-        DataError: the file is damaged, or has no features.
-        UsageError: it may not be read, has no tensor `labels`, or there is not enough memory.
-    """
+    """Read features, labels and an optional test set from a safetensors file, selecting the tensors by name."""
     from safetensors import safe_open
 
-    large = _large(path)
-    with reading(path), path.open("rb"):  # which tells a missing permission as such
-        opened = safe_open(path, "pt")
+    large = _should_mmap(path)
+    with reading(path), path.open("rb"):  # open() reports a permission error as a PermissionError.
+        file = safe_open(path, "pt")
 
     def member(name: str) -> Stored:
-        tensor: Tensor = opened.get_tensor(name)  # type: ignore[no-untyped-call] # which stays in the file until it is used
-        return _stored(tensor) if large else replace(_stored(tensor), read=lambda: _numpy(tensor).copy())
+        # The tensor is memory-mapped, so its values are not read until they are used.
+        tensor: Tensor = file.get_tensor(name)  # type: ignore[no-untyped-call]
+        return _wrap_tensor(tensor) if large else replace(_wrap_tensor(tensor), read=lambda: _to_numpy(tensor).copy())
 
-    with opened:
+    with file:
         with reading(path):
-            arrays = {name: member(name) for name in opened.keys()}  # type: ignore[no-untyped-call] # noqa: SIM118
+            arrays = {name: member(name) for name in file.keys()}  # type: ignore[no-untyped-call] # noqa: SIM118
         return replace(content_of(arrays, path, labels), mapped=large)
 
 
-def _large(path: Path) -> bool:
-    """Whether the tensors of this file stay in it, and are mapped into memory."""
+def _should_mmap(path: Path) -> bool:
+    """Return whether a tensor file is large enough to be memory-mapped, and in a format that allows it."""
     with reading(path):
         return path.stat().st_size > MAP_ABOVE_BYTES and (path.suffix == ".safetensors" or zipfile.is_zipfile(path))
 
 
-def _arrays(path: Path) -> Arrays:
+def _load_arrays(path: Path) -> Arrays:
     value = _load(path)
     if isinstance(value, Tensor | np.ndarray):
-        return {_LONE: _stored(value)}
-    return dict(_named(value, "", path))
+        return {_SINGLE_TENSOR: _wrap_tensor(value)}
+    return dict(_iter_named_arrays(value, "", path))
 
 
-def _lone(path: Path) -> Stored:
-    """The tensor that is all that `path` holds; an array without examples if it holds more."""
-    return _arrays(path).get(_LONE, Stored((0,), "objects", 0, lambda: np.empty(0)))
+def _load_single_tensor(path: Path) -> Stored:
+    """Return the only tensor in `path`, or an empty placeholder if the file contains anything else."""
+    return _load_arrays(path).get(_SINGLE_TENSOR, Stored((0,), "objects", 0, lambda: np.empty(0)))
 
 
 def _load(path: Path) -> Any:
-    with reading(path), torch.serialization.safe_globals(_harmless()):
+    with reading(path), torch.serialization.safe_globals(_safe_globals()):
         try:
-            return torch.load(path, map_location="cpu", weights_only=True, mmap=_large(path))
+            return torch.load(path, map_location="cpu", weights_only=True, mmap=_should_mmap(path))
         except UnpicklingError as error:
-            raise _refused(path, str(error)) from error
+            raise _unpickling_error(path, str(error)) from error
 
 
-def _harmless() -> list[Any]:
-    """What torch does not allow by itself, and needs no code of a file: arrays of NumPy, and a TensorDataset."""
+def _safe_globals() -> list[Any]:
+    """Return the extra globals that are safe for `torch.load(weights_only=True)`: NumPy arrays and TensorDataset."""
     rebuild = np.zeros(0).__reduce__()[0]
     types = {type(np.dtype(code)) for code in "?bBhHiIlLqQefd"}
     names = [(rebuild, f"numpy.{core}.multiarray._reconstruct") for core in ("core", "_core")]
     return [TensorDataset, np.ndarray, np.dtype, *types, *names]
 
 
-def _refused(path: Path, reason: str) -> DataError:
-    strange = re.search(r"GLOBAL (\S+)|[Uu]nsupported (?:class|global) (\S+)", reason)
-    if strange is None:
-        return DataError(f"{path} is damaged, or was not written by torch.save: save it again.")
+def _unpickling_error(path: Path, reason: str) -> DataError:
+    unsafe_global = re.search(r"GLOBAL (\S+)|[Uu]nsupported (?:class|global) (\S+)", reason)
+    if unsafe_global is None:
+        return DataError(f"{path} is corrupt or was not written by torch.save. Save it again.")
     return DataError(
-        f"{path} holds an object of {strange[1] or strange[2]}, whose code would have to run to read it: save its "
-        f"tensors alone, by torch.save({{'x': x, 'y': y}}, {path.name!r})."
+        f"{path} contains an object of type {unsafe_global[1] or unsafe_global[2]}, which cannot be loaded without "
+        f"executing code. Save only the tensors with: torch.save({{'x': x, 'y': y}}, {path.name!r})"
     )
 
 
-def _named(value: Any, name: str, path: Path) -> Iterator[tuple[str, Stored]]:
-    """The arrays in nested dicts, tuples and lists, by names such as train.x."""
+def _iter_named_arrays(value: Any, name: str, path: Path) -> Iterator[tuple[str, Stored]]:
+    """Yield the arrays in nested dicts, tuples and lists with dotted names, such as `train.x`."""
     if isinstance(value, TensorDataset):
         value = value.tensors
     if isinstance(value, Tensor | np.ndarray):
-        yield name, _stored(value)
+        yield name, _wrap_tensor(value)
     elif isinstance(value, Mapping):
-        for key, each in value.items():
-            yield from _named(each, f"{name}.{key}" if name else str(key), path)
+        for key, item in value.items():
+            yield from _iter_named_arrays(item, f"{name}.{key}" if name else str(key), path)
     elif isinstance(value, tuple | list) and value:
-        yield from _sequence(value, name, path)
+        yield from _iter_sequence_arrays(value, name, path)
 
 
-def _sequence(value: tuple[Any, ...] | list[Any], name: str, path: Path) -> Iterator[tuple[str, Stored]]:
-    if all(isinstance(each, int | float | str) for each in value):
+def _iter_sequence_arrays(value: tuple[Any, ...] | list[Any], name: str, path: Path) -> Iterator[tuple[str, Stored]]:
+    if all(isinstance(element, int | float | str) for element in value):
         yield name, stored(np.array(value))
         return
-    if all(isinstance(each, tuple | list) and len(each) == 2 for each in value) and _scalar(value[0][1]):
-        pairs = [(torch.as_tensor(x), torch.as_tensor(y)) for x, y in value]  # a data set, example by example
+    if all(isinstance(element, tuple | list) and len(element) == 2 for element in value) and _is_scalar(value[0][1]):
+        pairs = [(torch.as_tensor(x), torch.as_tensor(y)) for x, y in value]  # A list of (example, label) pairs.
         value = tuple(map(torch.stack, zip(*pairs, strict=True)))
-    flat = [each for item in value for each in (item if isinstance(item, tuple | list) else [item])]
-    arrays = [_stored(each) for each in flat if isinstance(each, Tensor | np.ndarray)]
+    flat = [element for item in value for element in (item if isinstance(item, tuple | list) else [item])]
+    arrays = [_wrap_tensor(element) for element in flat if isinstance(element, Tensor | np.ndarray)]
     roles = in_order(arrays) if len(arrays) == len(flat) else None
     if roles is None:
-        found = shapes({str(number): array for number, array in enumerate(arrays)}) or "no tensors"
+        contents = shapes({str(number): array for number, array in enumerate(arrays)}) or "no tensors"
         raise DataError(
-            f"{path} holds a list whose order does not tell what is what ({found}): save a dict with the names x, y, "
-            "x_test and y_test."
+            f"Cannot identify the features and labels in the list in {path} (found {contents}). Save a dict with the "
+            "keys x, y, x_test and y_test."
         )
     for role, array in zip(roles, arrays, strict=True):
         yield f"{name}.{role}" if name else role, array
 
 
-def _scalar(value: Any) -> bool:
+def _is_scalar(value: Any) -> bool:
     return isinstance(value, int | float) or (isinstance(value, Tensor) and value.ndim == 0)
 
 
-def _stored(value: "Tensor | Array") -> Stored:
+def _wrap_tensor(value: "Tensor | Array") -> Stored:
     if isinstance(value, np.ndarray):
         return stored(value)
-    return Stored(tuple(value.shape), "numbers", value.numel() * value.element_size(), lambda: _numpy(value))
+    return Stored(tuple(value.shape), "numbers", value.numel() * value.element_size(), lambda: _to_numpy(value))
 
 
-def _numpy(tensor: Tensor) -> Array:
-    plain = tensor.detach().to_dense() if tensor.layout != torch.strided else tensor.detach()
-    known = not plain.is_floating_point() or plain.dtype in (torch.float16, torch.float32, torch.float64)
-    return np.asarray((plain if known else plain.float()).numpy())  # NumPy has no bfloat16
+def _to_numpy(tensor: Tensor) -> Array:
+    dense = tensor.detach().to_dense() if tensor.layout != torch.strided else tensor.detach()
+    is_supported = not dense.is_floating_point() or dense.dtype in (torch.float16, torch.float32, torch.float64)
+    return np.asarray((dense if is_supported else dense.float()).numpy())  # NumPy has no bfloat16
 
 
-def _with_test(content: Content, path: Path, labels: str | None) -> Content:
-    """With the test part that lies in a file of its own: test.pt beside training.pt."""
+def _add_test_set(content: Content, path: Path, labels: str | None) -> Content:
+    """Add the test set from a neighboring file to `content`, such as test.pt next to training.pt."""
     name = re.sub("train(ing)?", "test", path.stem, flags=re.IGNORECASE)
     file = path.with_stem(name)
     if content.x_test is not None or name == path.stem or not file.is_file():
         return content
     try:
-        test = content_of(_arrays(file), file, labels)
+        test = content_of(_load_arrays(file), file, labels)
     except DataError:
-        told = f"not used beside {path}: {file.name}, which has no test part that could be read."
-        return replace(content, notes=(*content.notes, told))
+        note = f"Ignoring {file.name} next to {path}, because it cannot be read as a test set."
+        return replace(content, notes=(*content.notes, note))
     if test.x.shape[1:] != content.x.shape[1:] or (test.y is None) != (content.y is None):
-        told = f"not used beside {path}: {file.name}, whose examples have another shape, or no labels."
-        return replace(content, notes=(*content.notes, told))
-    told = f"used beside {path}: {file.name} as its test part."
-    return replace(content, x_test=test.x, y_test=test.y, notes=(*content.notes, told))
+        note = f"Ignoring {file.name} next to {path}, because the example shapes differ or only one file has labels."
+        return replace(content, notes=(*content.notes, note))
+    note = f"Using {file.name} as the test set for {path}."
+    return replace(content, x_test=test.x, y_test=test.y, notes=(*content.notes, note))

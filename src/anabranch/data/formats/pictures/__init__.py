@@ -1,1 +1,1 @@
-"""Pictures: IDX files, batches of CIFAR, folders of image files."""
+"""Readers for image datasets: IDX files, CIFAR batches and folders of image files."""

@@ -1,4 +1,4 @@
-"""Pictures as files, all of one size, decoded into one array."""
+"""Decoding of equally sized image files into one array."""
 
 import json
 import warnings
@@ -21,155 +21,165 @@ from anabranch.utils.formatting import quoted
 from anabranch.utils.global_state import exclusive
 from anabranch.utils.status import with_progress
 
-_THREADED_ABOVE = 20_000  # pixels of a picture; of smaller ones most is Python's work, which threads do not share
-_ORIENTATION, _SIDEWAYS = 0x0112, range(5, 9)  # how a camera was held, where that exchanges height and width
-_GREY = ("1", "L", "La", "LA", "I", "F")
-_CHUNK = 1024  # pictures
-_PALE = 224  # a drawing whose darkest pixel is no darker than this cannot be seen on paper
+_MIN_PIXELS_FOR_THREADS = 20_000  # Pixels per image. For smaller images, Python code dominates and threads do not help.
+_ORIENTATION, _SIDEWAYS = 0x0112, range(5, 9)  # The EXIF orientation tag, and its values that swap height and width.
+_GRAY_MODES = ("1", "L", "La", "LA", "I", "F")
+_CHUNK = 1024  # Number of images compared at a time.
+_NEAR_WHITE = 224  # An image with no pixel darker than this is practically invisible on a white background.
 
 
-class _Head(NamedTuple):
+class _ImageHeader(NamedTuple):
     size: tuple[int, int]  # width, height
-    grey: bool
-    deep: bool  # greys of 16 bits
-    cut: bool  # colours of 16 bits, of which Pillow gives the first 8
-    clear: bool  # may have transparent parts
+    gray: bool
+    gray16: bool  # 16-bit grayscale
+    color16: bool  # 16-bit color, of which Pillow returns only the high 8 bits
+    transparent: bool  # may have transparent pixels
 
 
 def read_pictures(files: Sequence[Path], folder: Path, *, behavior: Behavior = CURRENT) -> tuple[Array, list[str]]:
-    """The pictures in `files`, of which `folder` holds all, and notes: [n, h, w] where all are grey, else [n, 3, h, w].
+    """Decode the image `files` in `folder` into one array, and return it with notes for the user.
 
-    They run from 0 to 255, as uint8; with greys of 16 bits, that have values between, as float32. Where a picture is
-    transparent it is white, as on paper; or black, where all drawings are white. One that the camera marked as turned
-    is turned upright. Of an animation or a document the first picture counts.
+    The shape is [n, h, w] if all images are grayscale, and [n, 3, h, w] otherwise. Values range from 0 to 255 and are
+    uint8, or float32 if 16-bit grayscale images need fractional values. Transparent pixels become white, or black if
+    all images would otherwise be blank. EXIF orientation is applied. Only the first frame or page of a file is used.
     """
     with exclusive(warnings.catch_warnings()):
-        warnings.simplefilter("ignore")  # Pillow's, of damage to what is not used here
-        heads = [_head(file) for file in with_progress(files, len(files), "looking at pictures")]
-        size, channels = heads[0].size, 1 if all(head.grey for head in heads) else 3
-        if (other := next((index for index, head in enumerate(heads) if head.size != size), None)) is not None:
-            raise _different([head.size for head in heads], files, other, folder)
-        exact = any(head.deep for head in heads) and behavior.exact_deep_images
+        warnings.simplefilter("ignore")  # Pillow warns about corrupt metadata that is not used here.
+        headers = [_read_header(file) for file in with_progress(files, len(files), "scanning images")]
+        size, channels = headers[0].size, 1 if all(header.gray for header in headers) else 3
+        if (other := next((index for index, header in enumerate(headers) if header.size != size), None)) is not None:
+            raise _size_mismatch_error([header.size for header in headers], files, other, folder)
+        exact = any(header.gray16 for header in headers) and behavior.exact_deep_images
         pixels = np.empty((len(files), channels, size[1], size[0]), np.float32 if exact else np.uint8)
 
-        def decode(index: int, behind: str) -> None:
-            found = _decoded(files[index], grey=channels == 1, exact=exact, behind=behind)
-            if found.shape[-2:] != pixels.shape[-2:]:  # the mark of the camera came after the picture
+        def decode(index: int, background: str) -> None:
+            image = _decode_image(files[index], gray=channels == 1, exact=exact, background=background)
+            if image.shape[-2:] != pixels.shape[-2:]:  # The EXIF orientation was stored after the pixel data.
                 sizes = [size] * len(files)
-                sizes[index] = (found.shape[-1], found.shape[-2])
-                raise _different(sizes, files, index, folder)
-            pixels[index] = found
+                sizes[index] = (image.shape[-1], image.shape[-2])
+                raise _size_mismatch_error(sizes, files, index, folder)
+            pixels[index] = image
 
-        def decode_all(behind: str) -> None:
+        def decode_all(background: str) -> None:
             with ThreadPoolExecutor(cores()) as pool:
-                spread = pool.map if size[0] * size[1] > _THREADED_ABOVE else map
-                every = spread(partial(decode, behind=behind), range(len(files)))
-                for _ in with_progress(every, len(files), "reading pictures"):
+                map_fn = pool.map if size[0] * size[1] > _MIN_PIXELS_FOR_THREADS else map
+                results = map_fn(partial(decode, background=background), range(len(files)))
+                for _ in with_progress(results, len(files), "reading images"):
                     pass
 
         notes = []
         decode_all("white")
-        if any(head.clear for head in heads) and pixels.min() >= _PALE and behavior.detect_background:
+        if any(header.transparent for header in headers) and pixels.min() >= _NEAR_WHITE and behavior.detect_background:
             decode_all("black")
-            notes.append("The pictures are white on a transparent background, which is taken for black.")
+            notes.append("The images are white on a transparent background. Using black as the background.")
     if len(files) > 1 and all((chunk == pixels[0]).all() for chunk in _chunks(pixels)):
-        notes.append("All pictures are alike: nothing can be learnt from them.")
+        notes.append("All images are identical, so a model cannot learn anything from them.")
     if exact and all((chunk == chunk.round()).all() for chunk in _chunks(pixels)):
         pixels = pixels.astype(np.uint8)
     elif exact:
-        notes.append("Greys of 16 bits were divided by 257, so that white is 255, as it is in 8 bits.")
-    elif any(head.deep for head in heads):
-        notes.append(_of_depth("Greys", pixels))
-    if any(head.cut for head in heads):
-        notes.append(_of_depth("Colours", pixels))
-    return (np.ascontiguousarray(pixels[:, 0]) if channels == 1 or _colourless(pixels) else pixels), notes
+        notes.append("16-bit grayscale values were divided by 257, so that white is 255 as in 8-bit images.")
+    elif any(header.gray16 for header in headers):
+        notes.append(_describe_rounding("grayscale", pixels))
+    if any(header.color16 for header in headers):
+        notes.append(_describe_rounding("color", pixels))
+    return (np.ascontiguousarray(pixels[:, 0]) if channels == 1 or _is_grayscale(pixels) else pixels), notes
 
 
-def _head(file: Path) -> _Head:
-    with _opened(file) as image:
-        turned = "exif" in image.info and image.getexif().get(_ORIENTATION) in _SIDEWAYS
+def _read_header(file: Path) -> _ImageHeader:
+    with _open_image(file) as image:
+        is_sideways = "exif" in image.info and image.getexif().get(_ORIENTATION) in _SIDEWAYS
         width, height = image.size
-        deep = image.mode.startswith("I")
-        cut = not deep and any("16" in str(tile[3]) for tile in getattr(image, "tile", ()))
-        size, grey = (height, width) if turned else (width, height), deep or image.mode in _GREY
-        return _Head(size, grey, deep, cut, clear=_is_clear(image))
+        gray16 = image.mode.startswith("I")
+        color16 = not gray16 and any("16" in str(tile[3]) for tile in getattr(image, "tile", ()))
+        size, gray = (height, width) if is_sideways else (width, height), gray16 or image.mode in _GRAY_MODES
+        return _ImageHeader(size, gray, gray16, color16, transparent=_has_transparency(image))
 
 
-def _is_clear(image: Image.Image) -> bool:
+def _has_transparency(image: Image.Image) -> bool:
     return image.mode.endswith(("A", "a")) or "transparency" in image.info
 
 
-def _decoded(file: Path, *, grey: bool, exact: bool, behind: str) -> Array:
-    """[h, w], or [3, h, w] unless `grey`; greys of 16 bits are rounded unless `exact`; `behind` is a colour."""
-    with _opened(file) as image:
+def _decode_image(file: Path, *, gray: bool, exact: bool, background: str) -> Array:
+    """Decode one image to [h, w] if `gray`, or to [3, h, w] otherwise, filling transparent pixels with `background`.
+
+    16-bit grayscale values are scaled to [0, 255], and rounded unless `exact` is set.
+    """
+    with _open_image(file) as image:
         ImageOps.exif_transpose(image, in_place=True)
         if image.mode.startswith(("I", "F")):
-            values = _sixteen_bits(np.asarray(image), file)
+            values = _check_16_bit(np.asarray(image), file)
             return values / np.float32(257) if exact else ((values + 128) // 257).astype(np.uint8)  # 65535 is 255 * 257
-        if _is_clear(image):
-            seen = image.convert("RGBA")
-            image = Image.alpha_composite(Image.new("RGBA", seen.size, behind), seen)
-        pixels = np.asarray(image.convert("L" if grey else "RGB"))
-        return pixels if grey else pixels.transpose(2, 0, 1)
+        if _has_transparency(image):
+            rgba = image.convert("RGBA")
+            image = Image.alpha_composite(Image.new("RGBA", rgba.size, background), rgba)
+        pixels = np.asarray(image.convert("L" if gray else "RGB"))
+        return pixels if gray else pixels.transpose(2, 0, 1)
 
 
-def _sixteen_bits(values: Array, file: Path) -> Array:
+def _check_16_bit(values: Array, file: Path) -> Array:
     if values.dtype.kind == "f" or values.min() < 0 or values.max() > 0xFFFF:
-        raise DataError(f"{file} has pixels of 32 bits, whose range is not known: save it with 8 or 16 bits.")
+        raise DataError(f"{file} has 32-bit pixels, whose value range is unknown. Save it as an 8-bit or 16-bit image.")
     return values.astype(np.int32)
 
 
 @contextmanager
-def _opened(file: Path) -> Iterator[Image.Image]:
-    """The picture in a file, and the sentence for whatever is wrong with it."""
+def _open_image(file: Path) -> Iterator[Image.Image]:
+    """Open an image with Pillow, and convert its exceptions to user-facing errors."""
     try:
-        # Not by its path: Pillow would map an uncompressed TIFF into memory, and leave it as the camera was held.
+        # Given a path, Pillow would memory-map an uncompressed TIFF and ignore its orientation, so pass a stream.
         with file.open("rb") as stream, Image.open(stream) as image:
             yield image
     except (AnabranchError, MemoryError):
         raise
     except UnidentifiedImageError as error:
-        raise DataError(f"{file} is no picture, or is damaged: save it again, or take it away.") from error
+        raise DataError(f"{file} is not a valid image. Save it again or remove it.") from error
     except Image.DecompressionBombError as error:
-        raise DataError(f"{file} has too many pixels for a data set: make it smaller.") from error
-    except Exception as error:  # Pillow meets damage with almost any exception
+        raise DataError(f"Image {file} has too many pixels to load. Resize it.") from error
+    except Exception as error:  # Pillow raises almost any exception on a corrupt file.
         if isinstance(error, OSError) and error.errno is not None:
-            raise UsageError(f"{file} cannot be read ({error.strerror}): check its permissions.") from error
-        if "out of memory" in str(error):  # as Pillow's decoders say it
+            raise UsageError(f"Cannot read {file} ({error.strerror}). Check its permissions.") from error
+        if "out of memory" in str(error):  # This is how Pillow's decoders report it.
             raise MemoryError from error
-        raise DataError(f"{file} is damaged ({error}): save it again, or take it away.") from error
+        raise DataError(f"Image {file} is corrupt ({error}). Save it again or remove it.") from error
 
 
-def _colourless(pixels: Array) -> bool:
-    """Whether colours are stored and none is used, as of digits that were saved as JPEG."""
+def _is_grayscale(pixels: Array) -> bool:
+    """Return whether all color channels are equal, as in grayscale images that were saved as RGB."""
     return all((chunk[:, 1:] == chunk[:, :1]).all() for chunk in _chunks(pixels))
 
 
 def _chunks(pixels: Array) -> Iterator[Array]:
-    return (pixels[at : at + _CHUNK] for at in range(0, len(pixels), _CHUNK))
+    return (pixels[start : start + _CHUNK] for start in range(0, len(pixels), _CHUNK))
 
 
-def _of_depth(what: str, pixels: Array) -> str:
+def _describe_rounding(mode: str, pixels: Array) -> str:
     brightest = int(pixels.max())
-    dark = f", of which the brightest is now {brightest} of 255: spread them over all 16 bits first" * (brightest < 64)
-    return f"{what} of 16 bits were rounded to 8{dark}."
+    hint = f". The brightest pixel is now {brightest} of 255, so rescale to the full 16-bit range first" * (
+        brightest < 64
+    )
+    return f"16-bit {mode} values were rounded to 8 bits{hint}."
 
 
-def _different(sizes: Sequence[tuple[int, int]], files: Sequence[Path], other: int, folder: Path) -> DataError:
-    """Of `sizes` those of the first file and of `other` differ. The remedy leaves the user's own files as they are."""
+def _size_mismatch_error(
+    sizes: Sequence[tuple[int, int]], files: Sequence[Path], other: int, folder: Path
+) -> DataError:
+    """Return the error for images of different sizes, with a shell command that makes resized copies of them.
+
+    `other` is the index of an image whose size differs from that of the first image.
+    """
     (width, height), count = Counter(sizes).most_common(1)[0]
     if 2 * count <= len(sizes):
         width, height = 64, 64
-    whole = folder.resolve()
-    copy = whole.parent / f"{whole.name}-{width}x{height}"
-    endings = ", ".join(f'"{suffix}"' for suffix in sorted({file.suffix for file in files}))
-    program = (
+    resolved = folder.resolve()
+    copy = resolved.parent / f"{resolved.name}-{width}x{height}"
+    suffixes = ", ".join(f'"{suffix}"' for suffix in sorted({file.suffix for file in files}))
+    script = (
         "from pathlib import Path; from PIL import Image, ImageOps as O; "
         f"[O.fit(O.exif_transpose(i := Image.open(f)), ({width}, {height})).save(f, i.format) "
-        f'for e in [{endings}] for f in Path({json.dumps(str(copy), ensure_ascii=False)}).rglob("[!.]*" + e)]'
+        f'for e in [{suffixes}] for f in Path({json.dumps(str(copy), ensure_ascii=False)}).rglob("[!.]*" + e)]'
     )
-    first, second = (f"{files[at]} ({sizes[at][0]} x {sizes[at][1]})" for at in (0, other))
+    first, second = (f"{files[index]} ({sizes[index][0]} x {sizes[index][1]})" for index in (0, other))
     return DataError(
-        f"{folder} has pictures of different sizes, such as {first} and {second}: use copies of one size, made by  "
-        f"cp -r {quoted(folder)} {quoted(copy)} && python -c {quoted(program)}"
+        f"The images in {folder} have different sizes, such as {first} and {second}. Make resized copies with: "
+        f"cp -r {quoted(folder)} {quoted(copy)} && python -c {quoted(script)}"
     )

@@ -22,13 +22,13 @@ SUFFIXES = frozenset(
 
 @dataclass(frozen=True)
 class Pictures:
-    """What lies in a folder.
+    """The image files in a folder, with their class names.
 
     Attributes:
-        folder: where.
-        files: the pictures, in the order of their names.
-        classes: the subfolder in which each lies; None where all lie in `folder` itself.
-        others: files that are no pictures, and folders that hold none.
+        folder: Folder that was searched.
+        files: Image files, sorted by path.
+        classes: Name of the subfolder of each image, or None if all images are directly in `folder`.
+        others: Files that are not used as images, and folders that contain no images.
     """
 
     folder: Path
@@ -38,96 +38,96 @@ class Pictures:
 
 
 def pictures_in(folder: Path) -> Pictures:
-    """The pictures in the subfolders of `folder`, however deep; or those in itself, where subfolders have none."""
-    files, classes, loose, stray = list[Path](), list[str](), list[Path](), list[Path]()
+    """List the images in the subfolders of `folder` recursively or, if there are none, those directly in `folder`."""
+    files, classes, top_level, non_images = list[Path](), list[str](), list[Path](), list[Path]()
     for entry in entries(folder):
-        found = sorted(_below(entry), key=order) if entry.is_dir() else []
-        kinds = [is_picture(file) for file in found]
-        if any(kinds):
-            pictures = list(compress(found, kinds))
-            files += pictures
-            classes += [unicodedata.normalize("NFC", entry.name)] * len(pictures)
-            stray += [file for file, picture in zip(found, kinds, strict=True) if not picture]
+        descendants = sorted(_walk_files(entry), key=order) if entry.is_dir() else []
+        image_mask = [is_picture(file) for file in descendants]
+        if any(image_mask):
+            images = list(compress(descendants, image_mask))
+            files += images
+            classes += [unicodedata.normalize("NFC", entry.name)] * len(images)
+            non_images += [file for file, is_image in zip(descendants, image_mask, strict=True) if not is_image]
         else:
-            loose.append(entry)
+            top_level.append(entry)
     if files:
-        return Pictures(folder, files, classes, loose + stray)
-    flat = [entry for entry in loose if is_picture(entry)]
-    return Pictures(folder, flat, None, [entry for entry in loose if not is_picture(entry)])
+        return Pictures(folder, files, classes, top_level + non_images)
+    flat = [entry for entry in top_level if is_picture(entry)]
+    return Pictures(folder, flat, None, [entry for entry in top_level if not is_picture(entry)])
 
 
 def has_pictures(folder: Path) -> bool:
-    """Whether there are pictures in a folder or anywhere below it."""
-    return any(map(is_picture, _below(folder)))
+    """Return whether a folder or any of its descendants contains an image file."""
+    return any(map(is_picture, _walk_files(folder)))
 
 
 def is_picture(file: Path) -> bool:
-    """By its name."""
+    """Return whether a file has the extension of a supported image format."""
     return file.suffix.lower() in SUFFIXES
 
 
-def _below(folder: Path) -> Iterator[Path]:
-    """All files below a folder; links are followed, but not in a circle."""
+def _walk_files(folder: Path) -> Iterator[Path]:
+    """Yield all visible files under a folder recursively, following symbolic links but avoiding cycles."""
     seen = set()
-    for place, folders, names in os.walk(folder, followlinks=True):
-        status = Path(place).stat()
-        if (mark := (status.st_dev, status.st_ino)) in seen:
+    for directory, folders, names in os.walk(folder, followlinks=True):
+        status = Path(directory).stat()
+        if (inode := (status.st_dev, status.st_ino)) in seen:
             folders.clear()
             continue
-        seen.add(mark)
+        seen.add(inode)
         folders[:] = filter(is_seen, folders)
-        yield from (Path(place, name) for name in names if is_seen(name))
+        yield from (Path(directory, name) for name in names if is_seen(name))
 
 
-_SYSTEM = {"thumbs.db", "desktop.ini", "__macosx"}  # what Windows and macOS leave; the rest of that begins with a dot
+_SYSTEM_FILES = {"thumbs.db", "desktop.ini", "__macosx"}  # Windows and macOS system files that do not start with a dot.
 
 
 def entries(folder: Path) -> list[Path]:
-    """Files and folders, but for hidden ones and what systems leave."""
+    """Return the sorted entries of a folder, excluding hidden files and operating system files."""
     return sorted((entry for entry in folder.iterdir() if is_seen(entry.name)), key=order)
 
 
 def subfolders(folder: Path) -> list[Path]:
-    """Those that may be entered: a disk has a lost+found that only its administrator may."""
+    """Return the visible subfolders that the user may enter, which excludes folders such as lost+found."""
     return [entry for entry in entries(folder) if entry.is_dir() and os.access(entry, os.R_OK | os.X_OK)]
 
 
 def is_seen(name: str) -> bool:
-    """Whether something of this name is a user's own."""
-    return not name.startswith(".") and name.lower() not in _SYSTEM
+    """Return whether a file or folder name is neither hidden nor that of an operating system file."""
+    return not name.startswith(".") and name.lower() not in _SYSTEM_FILES
 
 
 def order(path: Path) -> str:
-    """By what to sort paths."""
+    """Return a sort key that orders paths identically on every file system."""
     name = str(path)
-    return name if name.isascii() else unicodedata.normalize("NFC", name)  # macOS writes é as two characters
+    return name if name.isascii() else unicodedata.normalize("NFC", name)  # macOS stores é as two code points.
 
 
 _GZIP = b"\x1f\x8b"
 
 
 def unpacked(path: Path, kind: str) -> bytes:
-    """The content of the file at `path`, of which `kind` says what it should be: "an IDX file"."""
+    """Return a file's bytes, decompressed if it is gzipped. `kind` names the format in errors, as in "an IDX file"."""
     if not path.is_file():
-        raise UsageError(f"there is no file {path}: give the path of {kind}.")
+        raise UsageError(f"File {path} does not exist. Pass the path of {kind}.")
     try:
         content = path.read_bytes()
     except OSError as error:
-        raise UsageError(f"{path} cannot be read ({error.strerror}): check its permissions.") from error
+        raise UsageError(f"Cannot read {path} ({error.strerror}). Check its permissions.") from error
     if not content.startswith(_GZIP):
         return content
     try:
         return gzip.decompress(content)
     except (EOFError, OSError, zlib.error) as error:
-        raise DataError(f"{path} is no whole gzip file ({error}): fetch it again.") from error
+        raise DataError(f"The gzip file {path} is truncated or corrupt ({error}). Download it again.") from error
 
 
 def beginning(path: Path, length: int) -> bytes:
-    """The first bytes of what `unpacked` would give; none where that cannot be read."""
+    """Return the first `length` bytes of a file after gzip decompression, or no bytes if it cannot be read."""
     try:
         with path.open("rb") as file:
-            packed = file.read(2) == _GZIP
+            is_gzip = file.read(2) == _GZIP
             file.seek(0)
-            return gzip.GzipFile(fileobj=file).read(length) if packed else file.read(length)
+            return gzip.GzipFile(fileobj=file).read(length) if is_gzip else file.read(length)
     except (EOFError, OSError, zlib.error):
         return b""

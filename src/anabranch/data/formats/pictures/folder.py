@@ -1,6 +1,9 @@
 """Readers for folders, which hold IDX files, CIFAR batches or image files.
 
-Image files lie in one subfolder per class, optionally below one folder per split, such as `train` and `test`.
+Image files are stored in one subfolder per class, optionally below one folder per split, such as `train` and `test`.
+
+The binary version of CIFAR (https://www.cs.toronto.edu/~kriz/cifar.html) consists of records with one label byte (two
+in CIFAR-100) and 3 x 32 x 32 pixels. Its files may be compressed with gzip.
 """
 
 import os
@@ -28,94 +31,102 @@ from anabranch.data.formats.pictures.idx import idx_folders, read_idx_folder
 from anabranch.data.tensors import Array, Origin
 from anabranch.errors import DataError, UsageError, flag
 
-# CIFAR-10 and CIFAR-100 in their binary version: records of a label (CIFAR-100: two) and 3 x 32 x 32 pixels.
-#
-# https://www.cs.toronto.edu/~kriz/cifar.html describes it. Files may be compressed with gzip.
-
-
 _SHAPE, _PIXELS = (3, 32, 32), 3 * 32 * 32
-_TEN, _HUNDRED = re.compile(r"(data_batch_\d+|test_batch)\.bin(\.gz)?"), re.compile(r"(train|test)\.bin(\.gz)?")
-_FOR_PYTHON = re.compile(r"data_batch_\d+|test_batch|batches\.meta|train|test|meta")
+_CIFAR10_NAME, _CIFAR100_NAME = (
+    re.compile(r"(data_batch_\d+|test_batch)\.bin(\.gz)?"),
+    re.compile(r"(train|test)\.bin(\.gz)?"),
+)
+_PICKLED_NAME = re.compile(r"data_batch_\d+|test_batch|batches\.meta|train|test|meta")
 _PICKLE = b"\x80"
-_KINDS = ("coarse", "fine")  # of the labels of CIFAR-100, in the order of a record
+_LABEL_KINDS = ("coarse", "fine")  # The two labels of CIFAR-100, in the order in which a record stores them.
 
 
 def is_cifar(file: Path) -> bool:
-    """Whether this is a batch of CIFAR by its name, and by its size where others have such names, too."""
-    if _HUNDRED.fullmatch(file.name):
-        named = file.with_name("fine_label_names.txt").is_file()
-        return file.is_file() and (named or file.stat().st_size % (2 + _PIXELS) == 0)
-    return _TEN.fullmatch(file.name) is not None and file.is_file()
+    """Return whether a file is a binary CIFAR batch. Generic names such as train.bin also require a matching size.
+
+    A neighboring fine_label_names.txt identifies a CIFAR-100 batch regardless of its size.
+    """
+    if _CIFAR100_NAME.fullmatch(file.name):
+        has_label_names = file.with_name("fine_label_names.txt").is_file()
+        return file.is_file() and (has_label_names or file.stat().st_size % (2 + _PIXELS) == 0)
+    return _CIFAR10_NAME.fullmatch(file.name) is not None and file.is_file()
 
 
 def cifar_folders(folder: Path) -> list[Path]:
-    """`folder`, if batches lie in it, in whatever version; or else those of its subfolders where some do."""
-    if _batches(folder) or _is_pickled(folder):
+    """Return `folder` if it contains binary or pickled CIFAR batches, and otherwise its subfolders that do."""
+    if _list_batches(folder) or _is_pickled(folder):
         return [folder]
-    return [inner for inner in subfolders(folder) if _batches(inner) or _is_pickled(inner)]
+    return [inner for inner in subfolders(folder) if _list_batches(inner) or _is_pickled(inner)]
 
 
 def read_cifar_folder(path: Path, labels: str | None = None, /) -> Content:
-    """Both parts as [n, 3, 32, 32]; their labels are names where a file has these, and else numbers.
+    """Read the CIFAR training and test sets in a folder as images of shape [n, 3, 32, 32].
 
-    `labels` chooses those of CIFAR-100: "fine" (100 classes, also unless given), or "coarse" (20).
+    The labels are class names if the folder has a file that lists them, and integers otherwise. For CIFAR-100, `labels`
+    selects "fine" (100 classes, the default) or "coarse" (20 classes).
     """
     if _is_pickled(path):
-        raise _pickled(path)
-    files = _batches(path)
+        raise _pickled_cifar_error(path)
+    files = _list_batches(path)
     train = [file for file in files if not file.name.startswith("test")]
     if not train:
         raise UsageError(
-            f"the folder {path} has no data_batch_1.bin (with or without .gz): put the missing files there."
+            f"The CIFAR folder {path} has no data_batch_1.bin (with or without .gz). Add the missing training files."
         )
     test = [file for file in files if file not in train]
-    whole = train if _HUNDRED.fullmatch(train[0].name) else [path / f"data_batch_{n}.bin" for n in range(1, 6)]
-    lacking = [file.name for file in whole if not any(each.name.startswith(file.name) for each in train)]
-    notes = [f"{path} has no {', '.join(lacking)}: the training part is that much smaller."] * bool(lacking)
-    x_test, y_test = _read(test, labels) if test else (None, None)
-    return Content(*_read(train, labels), x_test, y_test, images=True, notes=tuple(notes))
+    expected = train if _CIFAR100_NAME.fullmatch(train[0].name) else [path / f"data_batch_{n}.bin" for n in range(1, 6)]
+    missing = [file.name for file in expected if not any(batch.name.startswith(file.name) for batch in train)]
+    notes = [f"{path} is missing {', '.join(missing)}, so the training set is incomplete."] * bool(missing)
+    x_test, y_test = _read_batches(test, labels) if test else (None, None)
+    return Content(*_read_batches(train, labels), x_test, y_test, images=True, notes=tuple(notes))
 
 
 def read_cifar_file(path: Path, labels: str | None = None, /) -> Content:
-    """The pictures of one batch, with `labels` as of a folder."""
+    """Read a single CIFAR batch. For CIFAR-100, `labels` selects "fine" (the default) or "coarse" labels."""
     if beginning(path, 1) == _PICKLE:
-        raise _pickled(path)
-    return Content(*_read([path], labels), images=True)
+        raise _pickled_cifar_error(path)
+    return Content(*_read_batches([path], labels), images=True)
 
 
-def _batches(folder: Path) -> list[Path]:
-    """The files in order; of one that is there with and without `.gz` the latter."""
-    found = sorted(filter(is_cifar, folder.iterdir()), key=lambda file: (len(file.name), file.name), reverse=True)
-    return sorted({file.name.removesuffix(".gz"): file for file in found}.values())
+def _list_batches(folder: Path) -> list[Path]:
+    """Return the sorted CIFAR batch files in a folder, preferring an uncompressed file to its `.gz` copy."""
+    files = sorted(filter(is_cifar, folder.iterdir()), key=lambda file: (len(file.name), file.name), reverse=True)
+    return sorted({file.name.removesuffix(".gz"): file for file in files}.values())
 
 
-def _read(files: Sequence[Path], kind: str | None) -> tuple[Array, Array]:
-    records = [_records(file) for file in files]
-    own = records[0].shape[1] - _PIXELS
-    if kind is not None and (own == 1 or kind not in _KINDS):
-        known = f"choose {' or '.join(_KINDS)}" if own > 1 else "leave it out, for each picture has one label"
-        raise UsageError(f"{files[0].parent} has no labels for {flag('labels', kind)}: {known}.")
-    x = np.concatenate([each[:, own:] for each in records]).reshape(-1, *_SHAPE)
-    column = _KINDS.index(kind or "fine") if own > 1 else 0
-    y = np.concatenate([each[:, column] for each in records])
-    list_of_names = "batches.meta.txt" if own == 1 else f"{kind or 'fine'}_label_names.txt"
-    return x, _named(y, files[0].with_name(list_of_names))
+def _read_batches(files: Sequence[Path], kind: str | None) -> tuple[Array, Array]:
+    records = [_read_records(file) for file in files]
+    label_bytes = records[0].shape[1] - _PIXELS
+    if kind is not None and (label_bytes == 1 or kind not in _LABEL_KINDS):
+        remedy = (
+            f"Choose {' or '.join(_LABEL_KINDS)}"
+            if label_bytes > 1
+            else "Remove the option, because each image has one label"
+        )
+        raise UsageError(f"{flag('labels', kind)} is not valid for the CIFAR data in {files[0].parent}. {remedy}.")
+    x = np.concatenate([batch[:, label_bytes:] for batch in records]).reshape(-1, *_SHAPE)
+    column = _LABEL_KINDS.index(kind or "fine") if label_bytes > 1 else 0
+    y = np.concatenate([batch[:, column] for batch in records])
+    names_file = "batches.meta.txt" if label_bytes == 1 else f"{kind or 'fine'}_label_names.txt"
+    return x, _to_class_names(y, files[0].with_name(names_file))
 
 
-def _records(file: Path) -> Array:
-    """[n, labels and pixels]."""
-    content = unpacked(file, "a batch of CIFAR")
-    labels = (2, 1) if _HUNDRED.fullmatch(file.name) else (1, 2)
-    length = next((own + _PIXELS for own in labels if len(content) % (own + _PIXELS) == 0), None)
+def _read_records(file: Path) -> Array:
+    """Read a CIFAR batch as a uint8 array with one row per image: the label bytes, followed by the pixels."""
+    content = unpacked(file, "a CIFAR batch")
+    labels = (2, 1) if _CIFAR100_NAME.fullmatch(file.name) else (1, 2)
+    length = next(
+        (label_bytes + _PIXELS for label_bytes in labels if len(content) % (label_bytes + _PIXELS) == 0), None
+    )
     if length is None or not content:
         raise DataError(
-            f"{file} is cut off, or no batch of CIFAR: its {len(content):,} bytes are no whole number of records of "
-            f"{1 + _PIXELS:,} (CIFAR-100: {2 + _PIXELS:,}); fetch it again."
+            f"{file} is truncated or is not a CIFAR batch: its {len(content):,} bytes are not a positive multiple of "
+            f"the record size, {1 + _PIXELS:,} ({2 + _PIXELS:,} for CIFAR-100). Download it again."
         )
     return np.frombuffer(content, np.uint8).reshape(-1, length)
 
 
-def _named(labels: Array, file: Path) -> Array:
+def _to_class_names(labels: Array, file: Path) -> Array:
     try:
         names = np.array(file.read_text(encoding="utf-8").split())
     except (OSError, UnicodeDecodeError):
@@ -124,67 +135,68 @@ def _named(labels: Array, file: Path) -> Array:
 
 
 def _is_pickled(folder: Path) -> bool:
-    return any(_FOR_PYTHON.fullmatch(f.name) and f.is_file() and beginning(f, 1) == _PICKLE for f in folder.iterdir())
+    return any(_PICKLED_NAME.fullmatch(f.name) and f.is_file() and beginning(f, 1) == _PICKLE for f in folder.iterdir())
 
 
-def _pickled(path: Path) -> UsageError:
+def _pickled_cifar_error(path: Path) -> UsageError:
     return UsageError(
-        f"{path} is CIFAR's version for Python, in pickles, which can run any program when they are opened: "
-        "fetch the binary version from https://www.cs.toronto.edu/~kriz/cifar.html instead."
+        f"{path} is the Python version of CIFAR, whose pickles can execute arbitrary code when loaded. "
+        "Download the binary version from https://www.cs.toronto.edu/~kriz/cifar.html instead."
     )
 
 
-_PARTS = {
+_SPLITS = {
     **dict.fromkeys(("train", "training"), "train"),
     **dict.fromkeys(("test", "testing"), "test"),
     **dict.fromkeys(("val", "valid", "validation"), "validation"),
 }
-_LISTED_UNUSED = 5  # of the files that are not used
+_LISTED_UNUSED = 5  # Maximum number of unused files named in a note.
 
 
 def read_picture_folder(path: Path, labels: str | None = None, /, *, behavior: Behavior = CURRENT) -> Content:
-    """Pictures [n, h, w] or [n, 3, h, w], as `read_pictures` gives them, with the names of their subfolders as labels.
+    """Read a folder of images as [n, h, w] or [n, 3, h, w], with the names of their subfolders as labels.
 
-    They are in the order of their names. Pictures that lie in no subfolder, or all in one, have no labels. Where a
-    folder has `train` and `test`, these are the parts; `val` is the test part where there is no other.
+    Images are sorted by path. They have no labels if they are directly in the folder or all in one subfolder.
+    Subfolders named `train` and `test` define the splits. `val` is used as the test set if there is no usable `test`.
     """
-    from anabranch.data.formats.pictures.decode import (
-        read_pictures,  # here: few need Pillow, and it takes its time to import
-    )
+    from anabranch.data.formats.pictures.decode import read_pictures  # Pillow is slow to import and rarely needed.
 
     if labels is not None:
-        raise UsageError(f"{path} has pictures, whose labels are their folders: leave out {flag('labels', labels)}.")
-    top = _unwrapped(path)
-    parts = _parts(top)
-    train = pictures_in(parts.get("train", top))
+        raise UsageError(f"The images in {path} are labeled by their subfolders. Remove {flag('labels', labels)}.")
+    top = _skip_wrapper_folders(path)
+    splits = _find_split_folders(top)
+    train = pictures_in(splits.get("train", top))
     if not train.files:
-        raise UsageError(f"there are no pictures in {train.folder}: put them there, in a subfolder for each class.")
-    test, notes = _held_out(train, parts)
-    notes += _unused(path, list(parts.values()) or [top], [*train.others, *(test.others if test else [])])
-    x, said = read_pictures([*train.files, *(test.files if test else [])], path, behavior=behavior)
-    y = _labels(train, notes)
+        raise UsageError(f"Found no images in {train.folder}. Add images, in one subfolder per class.")
+    test, notes = _select_test_set(train, splits)
+    notes += _describe_unused(path, list(splits.values()) or [top], [*train.others, *(test.others if test else [])])
+    x, decode_notes = read_pictures([*train.files, *(test.files if test else [])], path, behavior=behavior)
+    y = _class_labels(train, notes)
     y_test = None if test is None or y is None else np.array(test.classes)
     n = len(train.files)
-    found = Content(x[:n], y, x[n:] if test else None, y_test, images=True, notes=(*notes, *said))
-    return replace(found, origin=_origin(train), origin_test=_origin(test) if test else None)
+    content = Content(x[:n], y, x[n:] if test else None, y_test, images=True, notes=(*notes, *decode_notes))
+    return replace(content, origin=_origin(train), origin_test=_origin(test) if test else None)
 
 
-def _origin(pictures: Pictures) -> Origin:
-    return Origin("file", np.array(list(map(str, pictures.files)), object))
+def _origin(images: Pictures) -> Origin:
+    return Origin("file", np.array(list(map(str, images.files)), object))
 
 
-def _unused(top: Path, places: list[Path], inside: list[Path]) -> list[str]:
-    """A note of what lies beside pictures `inside` the folders `places`, and of what lies beside these, up to `top`."""
-    way = {folder for place in places for folder in (place, *place.parents)}
-    above = sorted(folder for folder in way.difference(places) if folder.is_relative_to(top))
-    unused = [entry for folder in above for entry in entries(folder) if entry not in way] + inside
+def _describe_unused(top: Path, split_folders: list[Path], unused_inside: list[Path]) -> list[str]:
+    """Return a note that lists the unused files and folders under `top`, if there are any.
+
+    These are the entries outside `split_folders`, and `unused_inside`, the unused entries within those folders.
+    """
+    on_path = {folder for place in split_folders for folder in (place, *place.parents)}
+    ancestors = sorted(folder for folder in on_path.difference(split_folders) if folder.is_relative_to(top))
+    unused = [entry for folder in ancestors for entry in entries(folder) if entry not in on_path] + unused_inside
     names = ", ".join(str(entry.relative_to(top)) for entry in unused[:_LISTED_UNUSED])
     more = f" and {len(unused) - _LISTED_UNUSED} more" if len(unused) > _LISTED_UNUSED else ""
-    return [f"Not used of {top}: {names}{more}."] if unused else []
+    return [f"Ignoring {names}{more} in {top}."] if unused else []
 
 
-def _unwrapped(folder: Path) -> Path:
-    """The folder of the classes, or of the parts: an archive is often unpacked to a folder in a folder."""
+def _skip_wrapper_folders(folder: Path) -> Path:
+    """Descend through wrapper folders, as left by unpacking an archive, to the folder of the classes or splits."""
     while not any(map(is_picture, entries(folder))):
         inside = list(islice(filter(has_pictures, subfolders(folder)), 2))
         if len(inside) != 1 or not any(map(has_pictures, subfolders(inside[0]))):
@@ -193,93 +205,96 @@ def _unwrapped(folder: Path) -> Path:
     return folder
 
 
-def _parts(folder: Path) -> dict[str, Path]:
-    """The folders of the parts, such as `train` and `test`, or `seg_train` and `seg_test`; none above classes.
+def _find_split_folders(folder: Path) -> dict[str, Path]:
+    """Return the folder of each dataset split, such as `train` and `test`, or `seg_train` and `seg_test`.
 
-    Of those one may be called "train", as vehicles are; it has no subfolders.
+    The result is empty if the subfolders are classes. A folder named "train" with no subfolders and no matching test or
+    validation folder is treated as a class, as in a dataset of vehicles.
     """
-    found: dict[tuple[str, ...], dict[str, Path]] = {}
+    by_prefix: dict[tuple[str, ...], dict[str, Path]] = {}
     for entry in subfolders(folder):
         words = re.split("[^a-z]+", entry.name.lower())
-        for part in (_PARTS[word] for word in words if word in _PARTS):
-            found.setdefault(tuple(word for word in words if word not in _PARTS), {})[part] = entry
-    for parts in found.values():
-        if "train" in parts and (len(parts) > 1 or subfolders(parts["train"])):
-            return {part: _unwrapped(inner) for part, inner in parts.items()}
+        for split in (_SPLITS[word] for word in words if word in _SPLITS):
+            by_prefix.setdefault(tuple(word for word in words if word not in _SPLITS), {})[split] = entry
+    for splits in by_prefix.values():
+        if "train" in splits and (len(splits) > 1 or subfolders(splits["train"])):
+            return {split: _skip_wrapper_folders(inner) for split, inner in splits.items()}
     return {}
 
 
-def _held_out(train: Pictures, parts: dict[str, Path]) -> tuple[Pictures | None, list[str]]:
-    """The test part, which is the first that can be judged; and notes of the others."""
-    chosen, notes = None, []
-    for part in ("test", "validation"):
-        if part not in parts:
+def _select_test_set(train: Pictures, splits: dict[str, Path]) -> tuple[Pictures | None, list[str]]:
+    """Return the images of the first usable folder among test and validation, and notes about the folders skipped."""
+    test, notes = None, []
+    for split in ("test", "validation"):
+        if split not in splits:
             continue
-        if chosen:
-            notes.append(f"{parts[part]} is not used.")
+        if test:
+            notes.append(f"Ignoring {splits[split]}, because there is already a test set.")
             continue
-        found = pictures_in(parts[part])
-        if not found.files:
-            notes.append(f"{found.folder} is not used: it has no pictures.")
-        elif train.classes and not set(train.classes) & set(found.classes or []):
-            notes.append(f"{found.folder} is not used: its pictures lie in no folders of the same classes.")
+        images = pictures_in(splits[split])
+        if not images.files:
+            notes.append(f"Ignoring {images.folder}, because it contains no images.")
+        elif train.classes and not set(train.classes) & set(images.classes or []):
+            notes.append(
+                f"Ignoring {images.folder}, because it has no class subfolder in common with the training set."
+            )
         else:
-            chosen = found
-            notes += [f"{found.folder} is used as the test part."] * (part == "validation")
-    return chosen, notes
+            test = images
+            notes += [f"Using {images.folder} as the test set."] * (split == "validation")
+    return test, notes
 
 
-def _labels(pictures: Pictures, notes: list[str]) -> Array | None:
-    """Their classes, unless all have the same: then a note is added."""
-    if pictures.classes is None:
+def _class_labels(images: Pictures, notes: list[str]) -> Array | None:
+    """Return the class name of each image, or None if there are fewer than two classes. One class adds to `notes`."""
+    if images.classes is None:
         return None
-    if len(set(pictures.classes)) > 1:
-        return np.array(pictures.classes)
-    notes.append(f"All pictures lie in one subfolder, {pictures.classes[0]}: they are read without labels.")
+    if len(set(images.classes)) > 1:
+        return np.array(images.classes)
+    notes.append(f"All images are in one subfolder, {images.classes[0]}, so they are read without labels.")
     return None
 
 
-_READ = (
-    "IDX files (train-images-idx3-ubyte and so on), a subfolder of pictures for each class, or batches of CIFAR "
-    "(data_batch_1.bin and so on)"
+_SUPPORTED_CONTENTS = (
+    "IDX files (such as train-images-idx3-ubyte), one subfolder of images per class, or CIFAR batches "
+    "(such as data_batch_1.bin)"
 )
-_ARRAYS = {".npy", ".npz", ".csv", ".tsv", ".mat", ".h5", ".hdf5", ".parquet", ".pt", ".xlsx", ".arff"}
+_DATA_SUFFIXES = {".npy", ".npz", ".csv", ".tsv", ".mat", ".h5", ".hdf5", ".parquet", ".pt", ".xlsx", ".arff"}
 _LISTED_ARRAYS = 3
 
 
 def read_folder(path: Path, labels: str | None = None, /, *, behavior: Behavior = CURRENT) -> Content:
-    """The data set in a folder, or in one below it: IDX files, batches of CIFAR, or pictures in classes."""
+    """Read the dataset in a folder or in one of its subfolders: IDX files, CIFAR batches or image files."""
     if not path.is_dir():
-        raise UsageError(f"there is no folder {path}: give the path of a folder with {_READ}.")
+        raise UsageError(f"Folder {path} does not exist. Pass a folder with {_SUPPORTED_CONTENTS}.")
     if not os.access(path, os.R_OK | os.X_OK):
-        raise UsageError(f"the folder {path} cannot be read: check its permissions.")
-    kinds: tuple[tuple[Callable[[Path], list[Path]], Reader], ...] = (
+        raise UsageError(f"Cannot read the folder {path}. Check its permissions.")
+    formats: tuple[tuple[Callable[[Path], list[Path]], Reader], ...] = (
         (cifar_folders, read_cifar_folder),
         (idx_folders, read_idx_folder),
     )
-    found = [(place, read) for places, read in kinds for place in places(path)]
-    own = [read for place, read in found if place == path]
-    if own:
-        return own[0](path, labels)
-    if len(found) > 1:
-        names = ", ".join(str(place.relative_to(path)) for place, _ in found)
-        raise UsageError(f"{path} has several data sets ({names}): give the path of one, such as {found[0][0]}.")
-    if found:
-        place, read = found[0]
-        return read(place, labels)
+    datasets = [(folder, read) for find_folders, read in formats for folder in find_folders(path)]
+    direct_readers = [read for folder, read in datasets if folder == path]
+    if direct_readers:
+        return direct_readers[0](path, labels)
+    if len(datasets) > 1:
+        names = ", ".join(str(folder.relative_to(path)) for folder, _ in datasets)
+        raise UsageError(f"{path} contains several datasets ({names}). Pass the path of one, such as {datasets[0][0]}.")
+    if datasets:
+        folder, read = datasets[0]
+        return read(folder, labels)
     if has_pictures(path):
         return read_picture_folder(path, labels, behavior=behavior)
-    raise _nothing(path)
+    raise _no_dataset_error(path)
 
 
-def _nothing(folder: Path) -> UsageError:
+def _no_dataset_error(folder: Path) -> UsageError:
     inside = entries(folder)
-    arrays = [entry for entry in inside if _ARRAYS & set(entry.suffixes) and entry.is_file()]
+    arrays = [entry for entry in inside if _DATA_SUFFIXES & set(entry.suffixes) and entry.is_file()]
     if not arrays:
-        fault = "has nothing that can be learned from" if inside else "is empty"
-        return UsageError(f"the folder {folder} {fault}: give one with {_READ}.")
+        problem = "contains no supported data" if inside else "is empty"
+        return UsageError(f"Folder {folder} {problem}. Pass a folder with {_SUPPORTED_CONTENTS}.")
     names = ", ".join(file.name for file in arrays[:_LISTED_ARRAYS])
     more = f" and {len(arrays) - _LISTED_ARRAYS} more" if len(arrays) > _LISTED_ARRAYS else ""
     return UsageError(
-        f"{folder} is a folder with {names}{more}: give the path of the file to learn from, such as {arrays[0]}."
+        f"{folder} is a folder that contains {names}{more}. Pass the path of a single data file, such as {arrays[0]}."
     )

@@ -1,7 +1,7 @@
-"""Reader for the IDX files of MNIST and similar data sets, described at http://yann.lecun.com/exdb/mnist/.
+"""Reader for the IDX files of MNIST and similar datasets, described at http://yann.lecun.com/exdb/mnist/.
 
 A file has two zero bytes, a type, the number of dimensions, their sizes, and then the values (big-endian). It may be
-compressed with gzip. File names tell images from labels, training from test data, and one data set from another.
+compressed with gzip. File names distinguish images from labels, training from test data, and one dataset from another.
 """
 
 import math
@@ -20,58 +20,66 @@ Part = Literal["train", "test", "validation"]
 Role = Literal["images", "labels"]
 Files = dict[tuple[Part, Role], Path]
 
-_USUAL = re.compile(r"ubyte|idx\d[-.]int", re.IGNORECASE)
-_NEVER = {".txt", ".md", ".part", ".partial", ".crdownload", ".download", ".tmp"}  # texts, and unfinished downloads
+_STANDARD_NAME = re.compile(r"ubyte|idx\d[-.]int", re.IGNORECASE)
+_IGNORED_SUFFIXES = {
+    ".txt",
+    ".md",
+    ".part",
+    ".partial",
+    ".crdownload",
+    ".download",
+    ".tmp",
+}  # Text and incomplete downloads.
 _TYPES = {0x08: ">u1", 0x09: ">i1", 0x0B: ">i2", 0x0C: ">i4", 0x0D: ">f4", 0x0E: ">f8"}
 _LABELS = re.compile(r"label|target|(?<![a-z])y(?![a-z])|(?<![a-z])y_?(train|test)")
 _IMAGES = re.compile(r"image|img|picture|pixel|(?<![a-z])x(?![a-z])|(?<![a-z])x_?(train|test)")
-# What is left of a name without these is that of its data set.
+# Removing these words from a file name leaves the name of the dataset.
 _WORDS = re.compile(
     r"\(\d+\)|train(ing)?|t10k|test(ing)?|valid(ation)?|images?|imgs?|pictures?|pixels?|labels?|targets?|idx\d*|ubyte"
 )
-_FILL = {"", "x", "y", "val", "data", "int", "gz", "bin", "dat"}
+_FILLER_WORDS = {"", "x", "y", "val", "data", "int", "gz", "bin", "dat"}
 
 
 def has_usual_names(folder: Path) -> bool:
-    """Whether a file in this folder is named as IDX files are; none is opened."""
-    return any(_USUAL.search(file.name) and _counts(file) for file in folder.iterdir())
+    """Return whether a folder contains a file with a standard IDX name, without opening any file."""
+    return any(_STANDARD_NAME.search(file.name) and _is_candidate(file) for file in folder.iterdir())
 
 
 def is_idx(file: Path) -> bool:
-    """Whether this is an IDX file, by its usual name or else by its first bytes."""
-    if not _counts(file):
+    """Return whether a file is an IDX file, based on its name or its first bytes."""
+    if not _is_candidate(file):
         return False
-    if _USUAL.search(file.name):
+    if _STANDARD_NAME.search(file.name):
         return True
     start = beginning(file, 4)
     return len(start) == 4 and start[:2] == b"\0\0" and start[2] in _TYPES and 0 < start[3] < 6
 
 
-def _counts(file: Path) -> bool:
-    return not file.name.startswith(".") and file.suffix.lower() not in _NEVER and file.is_file()
+def _is_candidate(file: Path) -> bool:
+    return not file.name.startswith(".") and file.suffix.lower() not in _IGNORED_SUFFIXES and file.is_file()
 
 
 def data_sets(folder: Path) -> dict[str, Files]:
-    """The IDX files in a folder by the names of their data sets, which is "" of `train-images-idx3-ubyte`.
+    """Group the IDX files in a folder by dataset name, which is "" for MNIST's names such as `train-images-idx3-ubyte`.
 
-    Of copies that differ in nothing but `.gz` or a browser's (1) the one with the plainest name counts.
+    Among duplicates that differ only by `.gz` or a browser's "(1)", the file with the shortest name is used.
     """
-    found: dict[str, Files] = {}
+    datasets: dict[str, Files] = {}
     for file in sorted(filter(is_idx, folder.iterdir()), key=lambda file: (len(file.name), file.name)):
-        found.setdefault(data_set_of(file), {}).setdefault((part_of(file), role_of(file)), file)
-    every = [item for files in found.values() for item in files.items()]
-    if not any(map(is_whole, found.values())) and len(dict(every)) == len(every) > 0:
-        return {"": dict(every)}  # named without a system, but only one file can be meant for each purpose
-    return found
+        datasets.setdefault(data_set_of(file), {}).setdefault((part_of(file), role_of(file)), file)
+    all_files = [item for files in datasets.values() for item in files.items()]
+    if not any(map(is_whole, datasets.values())) and len(dict(all_files)) == len(all_files) > 0:
+        return {"": dict(all_files)}  # The names share no prefix, but each split and role has only one candidate.
+    return datasets
 
 
 def is_whole(files: Files) -> bool:
-    """Whether there are images and labels to learn from."""
+    """Return whether an IDX dataset has both training images and training labels."""
     return ("train", "images") in files and ("train", "labels") in files
 
 
 def part_of(file: Path) -> Part:
-    """The part of its data set; the training part where its name does not say."""
+    """Return the dataset split that an IDX file name indicates. Default: "train"."""
     name = file.name.lower()
     if "train" in name:
         return "train"
@@ -81,7 +89,7 @@ def part_of(file: Path) -> Part:
 
 
 def role_of(file: Path) -> Role:
-    """Images or labels, by the name or else by the number of dimensions."""
+    """Return whether an IDX file holds "images" or "labels", based on its name or its number of dimensions."""
     name = file.name.lower()
     if _LABELS.search(name):
         return "labels"
@@ -89,209 +97,220 @@ def role_of(file: Path) -> Role:
 
 
 def data_set_of(file: Path) -> str:
-    """The name of its data set, such as "emnist-letters"."""
+    """Return the dataset name in an IDX file name, such as "emnist-letters"."""
     words = re.split(r"[^a-z0-9]+", _WORDS.sub(" ", file.name.lower()))
-    return "-".join(word for word in words if word not in _FILL)
+    return "-".join(word for word in words if word not in _FILLER_WORDS)
 
 
 def missing(files: Files) -> list[str]:
-    """What the files are called that a data set lacks: images or labels of a part, or the whole training part."""
+    """Return the expected names of the image and label files that are missing from an IDX dataset."""
     parts: list[Part] = ["train", *(part for part, _ in files)]
     roles: list[Role] = ["images", "labels"]
-    places = dict.fromkeys((part, role) for part in parts for role in roles)
-    return [_name_like(files, part, role) for part, role in places if (part, role) not in files]
+    expected = dict.fromkeys((part, role) for part in parts for role in roles)
+    return [_expected_name(files, part, role) for part, role in expected if (part, role) not in files]
 
 
-def _name_like(files: Files, part: Part, role: Role) -> str:
-    like = next((file for (own, _), file in files.items() if own == part), next(iter(files.values())))
-    plain = re.sub(r"\.gz$", "", like.name)
-    name = plain if part_of(like) == part else re.sub("t10k|test", "train", plain)
+def _expected_name(files: Files, part: Part, role: Role) -> str:
+    template = next((file for (file_split, _), file in files.items() if file_split == part), next(iter(files.values())))
+    template_name = re.sub(r"\.gz$", "", template.name)
+    name = template_name if part_of(template) == part else re.sub("t10k|test", "train", template_name)
     swapped = (("images", "labels"), ("idx3", "idx1"))
     for images, labels in swapped:
         name = name.replace(images, labels) if role == "labels" else name.replace(labels, images)
-    return name if name != plain else f"{role} for {like.name}"
+    return name if name != template_name else f"{role} for {template.name}"
 
 
 USUAL = ("train-images-idx3-ubyte", "train-labels-idx1-ubyte", "t10k-images-idx3-ubyte", "t10k-labels-idx1-ubyte")
 
 
 def read_idx(path: Path) -> Array:
-    """The array in one IDX file, in native byte order."""
+    """Read the array in an IDX file, in native byte order."""
     content = unpacked(path, "an IDX file")
     if not content:
-        raise DataError(f"{path} is empty: expected an IDX file; fetch it again.")
+        raise DataError(f"IDX file {path} is empty. Download it again.")
     if len(content) < 4:
-        raise DataError(f"{path} is cut off: an IDX header has at least 4 bytes, found {len(content)}.")
-    if content[:2] != b"\0\0" or content[2] not in _TYPES:
-        known = ", ".join(f"0000{code:02x}" for code in _TYPES)
         raise DataError(
-            f"{path} is no IDX file: expected the magic number {known} in its first three bytes, "
-            f"found {content[:3].hex()}."
+            f"{path} is truncated: an IDX header needs at least 4 bytes, but found {len(content)}. Download it again."
         )
-    return _values(content, path)
+    if content[:2] != b"\0\0" or content[2] not in _TYPES:
+        magic_numbers = ", ".join(f"0000{code:02x}" for code in _TYPES)
+        raise DataError(
+            f"{path} is not an IDX file: its first three bytes are {content[:3].hex()}, but the magic number must be "
+            f"one of {magic_numbers}. Check the path, or download it again."
+        )
+    return _parse_values(content, path)
 
 
-def _values(content: bytes, path: Path) -> Array:
+def _parse_values(content: bytes, path: Path) -> Array:
     dtype, ndim = np.dtype(_TYPES[content[2]]), content[3]
     start = 4 + 4 * ndim
     if ndim == 0 or len(content) < start:
         raise DataError(
-            f"{path} is cut off: a header of {ndim} dimensions (at least 1) takes {max(start, 8)} bytes, "
-            f"found {len(content)}."
+            f"{path} has a truncated or invalid IDX header: it declares {ndim} dimensions (minimum: 1) and needs "
+            f"{max(start, 8)} bytes, but found {len(content)}. Download it again."
         )
-    shape = [int.from_bytes(content[at : at + 4], "big") for at in range(4, start, 4)]
-    expected, found = math.prod(shape) * dtype.itemsize, len(content) - start
-    if found != expected:
-        fault = "is cut off" if found < expected else "has trailing bytes"
+    shape = [int.from_bytes(content[offset : offset + 4], "big") for offset in range(4, start, 4)]
+    expected, actual = math.prod(shape) * dtype.itemsize, len(content) - start
+    if actual != expected:
+        problem = "is truncated" if actual < expected else "has trailing bytes"
         raise DataError(
-            f"{path} {fault}: its dimensions {shape} need {expected} bytes of values, found {found}; fetch it again."
+            f"{path} {problem}: its shape {shape} needs {expected} bytes of data, but found {actual}. "
+            "Download it again."
         )
     return np.frombuffer(content, dtype, offset=start).reshape(shape).astype(dtype.newbyteorder("="))
 
 
 def has_idx_files(folder: Path) -> bool:
-    """Whether any of the four files of MNIST lies in this folder, under its usual name."""
+    """Return whether a folder contains any of the four MNIST files under its standard name."""
     names = [name.replace("-idx", f"{separator}idx") for name in USUAL for separator in "-."]
     return any((folder / f"{name}{suffix}").is_file() for name in names for suffix in (".gz", ""))
 
 
 def idx_folders(folder: Path) -> list[Path]:
-    """`folder`, if it has IDX files; or else those below it that have some, as torchvision makes them: MNIST/raw."""
+    """Return `folder` if it contains IDX files, and otherwise its subfolders that do, such as MNIST/raw."""
     if data_sets(folder):
         return [folder]
-    below = [place for inner in subfolders(folder) for place in (inner, inner / "raw") if place.is_dir()]
-    return [place for place in below if has_usual_names(place)]
+    candidates = [
+        candidate for inner in subfolders(folder) for candidate in (inner, inner / "raw") if candidate.is_dir()
+    ]
+    return [candidate for candidate in candidates if has_usual_names(candidate)]
 
 
 def read_idx_folder(path: Path, labels: str | None = None, /) -> Content:
-    """The data set whose IDX files lie in a folder, or below it in MNIST/raw: images [n, h, w] and labels [n]."""
+    """Read images [n, h, w] and labels [n] from the IDX files in a folder, or in a subfolder such as MNIST/raw."""
     if not path.is_dir():
-        raise UsageError(f"there is no folder {path}: give the path of a folder with the four IDX files.")
+        raise UsageError(f"Folder {path} does not exist. Pass a folder that contains the four IDX files.")
     if labels is not None:
         raise UsageError(
-            f"{path} is a folder, whose files of labels are known by their names: leave out {flag('labels', labels)}, "
-            "or give the path of the file of images."
+            f"The label files in the folder {path} are identified by name. Remove {flag('labels', labels)}, "
+            "or pass the path of the image file instead of the folder."
         )
     folders = idx_folders(path)
     if not folders:
-        raise UsageError(
-            f"the folder {path} has no {', '.join(USUAL)} (with or without .gz): put the missing file there."
-        )
+        raise UsageError(f"Folder {path} is missing {', '.join(USUAL)} (with or without .gz). Add these files.")
     if len(folders) > 1:
         names = ", ".join(str(folder.relative_to(path)) for folder in folders)
-        raise UsageError(f"{path} has several data sets ({names}): give the path of one, such as {folders[0]}.")
-    files, notes = _chosen(data_sets(folders[0]), folders[0])
+        raise UsageError(f"{path} contains several datasets ({names}). Pass the path of one, such as {folders[0]}.")
+    files, notes = _select_dataset(data_sets(folders[0]), folders[0])
     if names := ", ".join(missing(files)):
-        raise UsageError(f"the folder {folders[0]} has no {names} (with or without .gz): put the missing file there.")
-    return _content(files, notes)
+        raise UsageError(f"Folder {folders[0]} is missing {names} (with or without .gz). Add the missing files.")
+    return _read_dataset(files, notes)
 
 
-def _chosen(found: dict[str, Files], folder: Path) -> tuple[Files, list[str]]:
-    """The only data set, or that of MNIST's own names, which `mnist` stands for whatever lies beside it."""
-    names = sorted(name for name, files in found.items() if is_whole(files)) or sorted(found)
+def _select_dataset(datasets: dict[str, Files], folder: Path) -> tuple[Files, list[str]]:
+    """Select one of the IDX datasets in a folder, and return its files and notes for the user.
+
+    Files with MNIST's standard names take precedence, so that `mnist` loads even if the folder has other datasets.
+    """
+    names = sorted(name for name, files in datasets.items() if is_whole(files)) or sorted(datasets)
     if has_idx_files(folder):
         others = ", ".join(name for name in names if name)
-        note = f"Not used of {folder}: {others}. Give the file of its images to learn from one."
-        return found[""], [note] * bool(others)
+        note = f"Ignoring other datasets in {folder}: {others}. To use one, pass the path of its image file."
+        return datasets[""], [note] * bool(others)
     if len(names) > 1:
-        first = found[names[0]]
+        first = datasets[names[0]]
         raise UsageError(
-            f"{folder} has several data sets ({', '.join(names)}): give the file of training images of one, "
+            f"{folder} contains several datasets ({', '.join(names)}). Pass the training image file of one, "
             f"such as {first.get(('train', 'images'), next(iter(first.values())))}."
         )
-    return found[names[0]], []
+    return datasets[names[0]], []
 
 
 def read_idx_file(path: Path, labels: str | None = None, /) -> Content:
-    """The images in one IDX file, with the labels that lie beside it; to a training part its test part, too.
+    """Read an IDX image file with the labels from the same folder, and the test set if these are training images.
 
-    `labels` is another file of labels: its path, or its name where it lies beside the images.
+    `labels` selects a different label file, by its path or by its name in the folder of the images.
     """
     if not path.is_file():
-        raise UsageError(f"there is no file {path}: give the path of an IDX file.")
+        raise UsageError(f"File {path} does not exist. Pass the path of an IDX file.")
     if role_of(path) == "labels":
-        raise UsageError(f"{path} is a file of labels: give the file of their images.")
-    part, beside = part_of(path), data_sets(path.parent)
-    files = next((files for files in beside.values() if path in files.values()), beside.get(data_set_of(path), {}))
+        raise UsageError(f"{path} contains labels, not images. Pass the corresponding image file.")
+    part, datasets = part_of(path), data_sets(path.parent)
+    files = next((files for files in datasets.values() if path in files.values()), datasets.get(data_set_of(path), {}))
     used: Files = {("train", "images"): path}
     if labels is not None:
         used["train", "labels"] = next(filter(Path.is_file, (path.parent / labels, Path(labels))), path.parent / labels)
     elif (part, "labels") in files:
         used["train", "labels"] = files[part, "labels"]
     if not is_whole(used):
-        return _content(used, [f"{path} has no file of labels beside it: its images are read without labels."])
+        return _read_dataset(used, [f"Found no label file next to {path}, so the images are read without labels."])
     if part != "train":
-        return _content(used, [])
-    if lacking := missing(files | used):
-        return _content(used, [f"{path.parent} has no {', '.join(lacking)}: what belongs to it is not used."])
-    return _content(files | used, [])
+        return _read_dataset(used, [])
+    if missing_names := missing(files | used):
+        return _read_dataset(
+            used, [f"{path.parent} is missing {', '.join(missing_names)}, so only the training set is used."]
+        )
+    return _read_dataset(files | used, [])
 
 
-def _content(files: Files, notes: list[str]) -> Content:
+def _read_dataset(files: Files, notes: list[str]) -> Content:
     notes = list(notes)
-    x, y = _pair(files, "train", notes)
+    x, y = _read_split(files, "train", notes)
     held_out: Part = "test" if ("test", "images") in files else "validation"
     if (held_out, "images") not in files:
         return Content(x, y, images=True, notes=tuple(notes))
-    x_test, y_test = _pair(files, held_out, notes)
+    x_test, y_test = _read_split(files, held_out, notes)
     if held_out == "validation":
-        notes.append(f"{files[held_out, 'images'].name} is used as the test part.")
+        notes.append(f"Using {files[held_out, 'images'].name} as the test set.")
     elif ("validation", "images") in files:
-        notes.append(f"{files['validation', 'images'].name} is not used.")
+        notes.append(f"Ignoring {files['validation', 'images'].name}, because there is already a test set.")
     return Content(x, y, x_test, y_test, images=True, notes=tuple(dict.fromkeys(notes)))
 
 
-def _pair(files: Files, part: Part, notes: list[str]) -> tuple[Array, Array | None]:
-    """Images and labels of one part, which fit together; adds to `notes`."""
+def _read_split(files: Files, part: Part, notes: list[str]) -> tuple[Array, Array | None]:
+    """Read the images and labels of one split, check that they match, and append any notes to `notes`."""
     image_file, label_file = files[part, "images"], files.get((part, "labels"))
-    images, turned = upright(read_idx(image_file), image_file)
-    notes += turned
+    images, image_notes = upright(read_idx(image_file), image_file)
+    notes += image_notes
     if label_file is None:
         return images, None
-    labels, said = classes(read_idx(label_file), label_file)
-    notes += said
+    labels, label_notes = classes(read_idx(label_file), label_file)
+    notes += label_notes
     if images.ndim < 2 or labels.ndim != 1:
         raise DataError(
-            f"{image_file} and {label_file} have {images.ndim} and {labels.ndim} dimensions: "
-            "images need 2 or more, labels 1."
+            f"{image_file} has {images.ndim} dimensions and {label_file} has {labels.ndim}. "
+            "Use an image file with at least 2 dimensions and a label file with 1."
         )
     if len(images) != len(labels):
         raise DataError(
-            f"{image_file} has {len(images)} images but {label_file} has {len(labels)} labels: "
-            "use two files that belong together."
+            f"{image_file} has {len(images)} images, but {label_file} has {len(labels)} labels. "
+            "Use files from the same dataset and split."
         )
     return images, labels
 
 
-UPRIGHT = "EMNIST's pictures are stored transposed: they were turned upright."
-_QMNIST = 8  # numbers for each picture: its class, then who wrote it and where it lies in NIST's collection
+UPRIGHT = "EMNIST stores its images transposed. They were transposed back to be upright."
+_QMNIST = 8  # Label values per image in QMNIST: the class, followed by the writer and the position in NIST's data.
 
 
 def upright(images: Array, file: Path) -> tuple[Array, list[str]]:
-    """Images as people see them, and a note where that is not how `file` has them."""
+    """Transpose the images if `file` belongs to EMNIST, which stores them transposed. Return them with any note."""
     if "emnist" not in data_set_of(file) or images.ndim != 3:
         return images, []
     return np.ascontiguousarray(images.transpose(0, 2, 1)), [UPRIGHT]
 
 
 def classes(labels: Array, file: Path) -> tuple[Array, list[str]]:
-    """The class of each picture, as text where a file beside the labels names the classes, and perhaps a note."""
+    """Return the class of each image, and notes for the user.
+
+    For QMNIST, the class is the first of 8 label values. For EMNIST, it is a character if a mapping file exists.
+    """
     if labels.ndim == 2 and labels.shape[1] == _QMNIST and labels.dtype == np.int32:
-        return labels[:, 0], [f"{file.name} has {_QMNIST} numbers for each picture: the first is its label."]
+        return labels[:, 0], [f"{file.name} has {_QMNIST} values per image. Using the first as the label."]
     if labels.ndim != 1 or "emnist" not in data_set_of(file):
         return labels, []
-    names = _mapping(file.with_name(f"{data_set_of(file)}-mapping.txt"))
-    found = np.unique(labels).tolist()
-    if not names or not set(found) <= set(names) or all(names[number] == str(number) for number in found):
+    names = _read_mapping(file.with_name(f"{data_set_of(file)}-mapping.txt"))
+    distinct = np.unique(labels).tolist()
+    if not names or not set(distinct) <= set(names) or all(names[number] == str(number) for number in distinct):
         return labels, []
-    table = np.array([names.get(number, "") for number in range(max(found) + 1)])
+    table = np.array([names.get(number, "") for number in range(max(distinct) + 1)])
     return table[labels], []
 
 
-def _mapping(file: Path) -> dict[int, str]:
-    """Classes by their numbers. Each line has a number, then the codes of the letters that it stands for: 1 65 97."""
+def _read_mapping(file: Path) -> dict[int, str]:
+    """Read an EMNIST mapping file, whose lines give a class index and its character codes, as in "1 65 97"."""
     try:
         lines = [[int(word) for word in line.split()] for line in file.read_text(encoding="ascii").splitlines()]
         return {line[0]: chr(line[1]) for line in lines if line}
-    except (OSError, ValueError, IndexError, OverflowError):  # the labels then stay the numbers that they are
+    except (OSError, ValueError, IndexError, OverflowError):  # Without a mapping, the labels remain integers.
         return {}

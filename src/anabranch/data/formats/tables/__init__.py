@@ -1,1 +1,1 @@
-"""Tables: of text in all its dresses, Parquet, ARFF, SVMlight; and which of their columns is what."""
+"""Readers for delimited text, Parquet, ARFF and SVMlight tables, with detection of the feature and label columns."""

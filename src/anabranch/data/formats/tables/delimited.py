@@ -1,6 +1,6 @@
 """Readers for text tables: `.csv`, `.tsv`, `.txt`, `.data` and Weka's `.arff`.
 
-`read_unnamed` recognizes text whose extension does not identify a format, such as the files of UCI (`.tra`), LIBSVM
+`read_unknown_text` recognizes text whose extension does not identify a format, such as files of UCI (`.tra`), LIBSVM
 (`.t` or no extension) and the UCR archive.
 """
 
@@ -44,12 +44,12 @@ from anabranch.errors import DataError
 from anabranch.utils.formatting import counted
 from anabranch.utils.status import with_progress
 
-_PIECE = 6 * BLOCK  # of text that is parsed at once: its numbers need eight bytes each until they are looked at
-_ROWS = 100  # at least, whatever their length: each column of each piece takes its time
-_HEAD = 20  # rows that the layout is found out from, however long they are
-_LOOKED_AT = 50_000  # letters, if these are more rows
-# The parser of older versions is a last bit off for some numbers unless told so; newer ones warn of being told.
-_EXACT: dict[str, Any] = (
+_PIECE = 6 * BLOCK  # Characters parsed at a time. Each number takes eight bytes until its column is downcast.
+_MIN_CHUNK_ROWS = 100  # Minimum number of rows per chunk, because pandas has an overhead per column and chunk.
+_MIN_SAMPLE_ROWS = 20  # Minimum number of rows from which the layout is detected.
+_MIN_SAMPLE_CHARS = 50_000  # Minimum number of characters from which the layout is detected.
+# Older pandas versions misround some numbers without this option, and newer versions warn if it is passed.
+_EXACT_FLOAT_OPTIONS: dict[str, Any] = (
     {} if tuple(map(int, pd.__version__.split(".")[:2])) >= (3, 1) else {"float_precision": "round_trip"}
 )
 
@@ -63,100 +63,110 @@ def read_table(
     *,
     behavior: Behavior = CURRENT,
 ) -> Content:
-    """Features and labels of a table of text, which may be compressed with gzip, bzip2, xz or zip.
+    """Read features and labels from a text table, which may be compressed with gzip, bzip2, xz or zip.
 
-    What parts the cells, the decimal sign, the header and the encoding are found out from the file. Empty rows, titles
-    above the header, comments and what stands below the rows are passed over. `roles.content` says which columns hold
-    the labels and the features.
+    The separator, decimal mark, header and encoding are detected. Empty rows, titles, comments and footers are skipped.
+    See `roles.extract_content` for how the label and feature columns are selected.
     """
     with reading(path):
         with uncompressed(path) as file:
-            marked = encoding_of(file, path)
-        for encoding in _encodings(marked):
+            declared = encoding_of(file, path)
+        for encoding in _candidate_encodings(declared):
             try:
-                written = _Written(path, encoding, detect)
-                found = extract_with_sidecar(written.table(), labels, schema, _opened, behavior)
+                parser = _TableParser(path, encoding, detect)
+                content = extract_with_sidecar(parser.table(), labels, schema, _open_table, behavior)
             except UnicodeDecodeError:
                 continue
-            origin = Origin("line", written.lines(len(found.x)))
-            found = replace(found, notes=(*written.notes, *found.notes), origin=origin)
-            return _with_doubts(found, path, encoding) if encoding in LEGACY else found
-    name = marked.removesuffix("-sig").upper()
-    raise DataError(f"{path} is marked as {name}, and has other letters too: save it again as UTF-8.")
+            origin = Origin("line", parser.lines(len(content.x)))
+            content = replace(content, notes=(*parser.notes, *content.notes), origin=origin)
+            return _check_label_encoding(content, path, encoding) if encoding in LEGACY else content
+    name = declared.removesuffix("-sig").upper()
+    raise DataError(f"{path} appears to be {name}, but contains bytes that are invalid in {name}. Save it as UTF-8.")
 
 
 def read_in_parts(path: Path, labels: str | None, schema: Schema, header: Header | None = None) -> Iterator[Content]:
-    """As `read_table`, some megabytes at a time, for a `schema` that leaves nothing to be decided by all rows."""
+    """Read a text table in chunks of a few megabytes.
+
+    `schema` must fully determine the columns and their encoding, because no chunk sees all rows.
+    """
     with reading(path):
-        written = _Written(path, _encoding(path), partial(_expected, schema, header))
-        for table, lines in written.parts(schema):
-            found = roles.content(table, labels, schema)
-            yield replace(found, notes=(*written.notes, *found.notes), origin=Origin("line", lines))
+        parser = _TableParser(path, _encoding(path), partial(_detect_with_schema, schema, header))
+        for table, lines in parser.parts(schema):
+            content = roles.content(table, labels, schema)
+            yield replace(content, notes=(*parser.notes, *content.notes), origin=Origin("line", lines))
 
 
-def _expected(schema: Schema, header: Header | None, text: str) -> TableLayout:
-    """As `detect`. A few rows cannot tell a header, or a row of gaps from a footer: what the run has learnt can."""
-    named = detect(text, header or "yes")
-    known = schema.columns and None not in places(schema.columns, named.names or ())
-    layout = named if known or header else detect(text)
+def _detect_with_schema(schema: Schema, header: Header | None, text: str) -> TableLayout:
+    """Detect the layout of a text table with the help of the columns that the model was trained on.
+
+    With only a few rows, `schema` is needed to recognize a header and to tell a row of missing values from a footer.
+    """
+    with_names = detect(text, header or "yes")
+    names_match = schema.columns and None not in places(schema.columns, with_names.names or ())
+    layout = with_names if names_match or header else detect(text)
     return replace(layout, first_words=tuple(_categories(schema, layout).get(0, ())))
 
 
 def _categories(schema: Schema, layout: TableLayout) -> Words:
-    """Of the columns that had words in training, by their places here."""
-    found = (
+    """Return the category names of each column that was categorical in training, by its index in this file."""
+    indices = (
         places(schema.columns, layout.names) if layout.names else range(layout.width * (layout.width == schema.width))
     )
-    columns = zip(found, schema.encoding or (), strict=False)
-    return {at: column.categories for at, column in columns if at is not None and column.categories}
+    columns = zip(indices, schema.encoding or (), strict=False)
+    return {index: column.categories for index, column in columns if index is not None and column.categories}
 
 
 def _encoding(path: Path) -> str:
-    """The first in which all of the file can be read."""
+    """Return the first candidate text encoding that decodes the entire file."""
     with uncompressed(path) as file:
-        marked = encoding_of(file, path)
-    for encoding in _encodings(marked):
+        declared = encoding_of(file, path)
+    for encoding in _candidate_encodings(declared):
         with suppress(UnicodeDecodeError), uncompressed(path) as file:
             deque(blocks(file, encoding, path), 0)
             return encoding
-    raise DataError(f"{path} has letters of several encodings: save it again as UTF-8.")
+    raise DataError(f"{path} mixes several text encodings. Save it as UTF-8.")
 
 
 def with_header(header: Header, behavior: Behavior = CURRENT) -> TableReader:
-    """The reader of tables that are said to have names, or none."""
+    """Return a text table reader that takes the presence of a header row from `header` instead of detecting it."""
     return partial(read_table, detect=partial(detect, header=header), behavior=behavior)
 
 
-def _encodings(marked: str) -> tuple[str, ...]:
-    return (marked, *(LEGACY if marked == "utf-8" else ()))
+def _candidate_encodings(declared: str) -> tuple[str, ...]:
+    return (declared, *(LEGACY if declared == "utf-8" else ()))
 
 
-def _opened(path: Path) -> Table:
-    """Another table of text."""
+def _open_table(path: Path) -> Table:
+    """Parse a text table, such as a separate label file, without selecting features or labels."""
     with reading(path):
-        return _Written(path, _encoding(path), detect).table()
+        return _TableParser(path, _encoding(path), detect).table()
 
 
-def _with_doubts(found: Content, path: Path, encoding: str) -> Content:
-    """The same with a note that the labels' letters are a guess."""
-    strange = [] if found.y is None else sorted(each for each in set(found.y.tolist()) if not str(each).isascii())
-    for label in strange:
+def _check_label_encoding(content: Content, path: Path, encoding: str) -> Content:
+    """Add a note to `content` if its labels have non-ASCII characters that were decoded with a guessed encoding.
+
+    Raises `DataError` if a label is valid UTF-8, which means that the file mixes encodings.
+    """
+    non_ascii = (
+        [] if content.y is None else sorted(value for value in set(content.y.tolist()) if not str(value).isascii())
+    )
+    for label in non_ascii:
         with suppress(UnicodeError):
-            right = label.encode(encoding).decode("utf-8")
+            as_utf8 = label.encode(encoding).decode("utf-8")
             raise DataError(
-                f"{path} has letters of two encodings, UTF-8 (as in '{right}') and another: save it as UTF-8."
+                f"{path} mixes UTF-8 (as in '{as_utf8}') with another text encoding. Save it entirely as UTF-8."
             )
-    if not strange:
-        return found
-    read = f"{encoding} ('{strange[0]}')"
-    note = f"{path} is not UTF-8, and its labels are read as {read}: save it as UTF-8 if they look wrong."
-    return replace(found, notes=(*found.notes, note))
+    if not non_ascii:
+        return content
+    example = f"{encoding} ('{non_ascii[0]}')"
+    note = f"{path} is not UTF-8, so its labels were decoded as {example}. If they look wrong, save it as UTF-8."
+    return replace(content, notes=(*content.notes, note))
 
 
-class _Feed:
-    """What pandas reads from; it keeps what went wrong, of which pandas tells only that something did.
+class _TextFeed:
+    """A file-like object that feeds text blocks to pandas and records any exception, whose details pandas discards.
 
-    No `io.TextIOBase`: pandas cuts what those give into small pieces, which takes it ten times as long.
+    It is not an `io.TextIOBase`, because pandas splits the output of those into small pieces and is ten times slower.
     """
 
     def __init__(self, text: Iterator[str]) -> None:
@@ -166,7 +176,7 @@ class _Feed:
     def __iter__(self) -> Iterator[str]:
         return self._text
 
-    def read(self, size: int = -1, /) -> str:  # noqa: ARG002 - pandas takes more as well
+    def read(self, size: int = -1, /) -> str:  # noqa: ARG002 - pandas accepts more than `size` characters
         try:
             return next((text for text in self._text if text), "")
         except Exception as error:
@@ -174,55 +184,55 @@ class _Feed:
             raise
 
 
-def _head(text: Iterator[str]) -> list[str]:
-    """The first lines, of which enough are neither empty nor comments."""
+def _read_head(text: Iterator[str]) -> list[str]:
+    """Return the first lines of a file, with enough data rows to detect the table layout."""
     lines: list[str] = []
-    rows = letters = 0
+    rows = characters = 0
     for line in chain.from_iterable(map(lines_of, text)):
         lines.append(line)
-        if line[:1] not in "#%@\n":  # more lines do no harm, fewer rows would
-            rows, letters = rows + 1, letters + len(line)
-        if rows >= _HEAD and letters > _LOOKED_AT:
+        if line[:1] not in "#%@\n":  # Skip possible comments: reading extra lines is harmless, but too few rows is not.
+            rows, characters = rows + 1, characters + len(line)
+        if rows >= _MIN_SAMPLE_ROWS and characters > _MIN_SAMPLE_CHARS:
             break
     return lines
 
 
-class _Written:
-    """A table as it is written in a file."""
+class _TableParser:
+    """A parser for one text table file, which detects its layout and maps rows to line numbers."""
 
     def __init__(self, path: Path, encoding: str, detect: Callable[[str], TableLayout]) -> None:
         self._path, self._encoding = path, encoding
         with uncompressed(path) as file:
-            lines = _head(blocks(file, encoding, path))
+            lines = _read_head(blocks(file, encoding, path))
         rows = [line for line in lines if line.strip()]
         if len(rows) == 1 and len(rows[0]) > BLOCK:
-            raise DataError(f"{path} has its {len(rows[0]):,} letters in one line: write each row in one of its own.")
+            raise DataError(f"{path} is a single line of {len(rows[0]):,} characters. Put each row on its own line.")
         self._layout = detect("".join(lines))
-        self._passed: list[str] = []
-        self._line = max(1, sum(map(len, rows)) // max(len(rows), 1))  # its usual length
+        self._skipped: list[str] = []
+        self._mean_line_length = max(1, sum(map(len, rows)) // max(len(rows), 1))
 
     @property
     def notes(self) -> tuple[str, ...]:
-        """What was decided about lines."""
-        told = list(self._layout.notes)
-        if self._passed:
-            told.append(f"passed over {counted(len(self._passed), 'line')} without a row, such as '{self._passed[0]}'")
-        return tuple(f"{self._path}: {note}." for note in told)
+        """Messages for the user about the detected layout and about skipped lines."""
+        messages = list(self._layout.notes)
+        if self._skipped:
+            messages.append(f"skipped {counted(len(self._skipped), 'line')} without data, such as '{self._skipped[0]}'")
+        return tuple(f"{self._path}: {note}." for note in messages)
 
-    def _body(self, file: IO[bytes], starts: list[int] | None = None) -> Iterator[str]:
-        """The rows below the header."""
-        passed = list(self._layout.titles)
-        below = self._layout.rows_of(self._below(file), passed, starts)
+    def _data_blocks(self, file: IO[bytes], starts: list[int] | None = None) -> Iterator[str]:
+        """Yield the text below the header in blocks, with comments and the footer replaced by empty lines."""
+        skipped = list(self._layout.titles)
+        below = self._layout.rows_of(self._blocks_below_header(file), skipped, starts)
         last = next(below, "")
         for block in below:
             yield last
             last = block
         last, footer = self._layout.without_footer(last)
-        self._passed = passed + footer
+        self._skipped = skipped + footer
         yield last
 
-    def _below(self, file: IO[bytes]) -> Iterator[str]:
-        """All lines below the header."""
+    def _blocks_below_header(self, file: IO[bytes]) -> Iterator[str]:
+        """Yield all text below the header in blocks, unfiltered."""
         text = blocks(file, self._encoding, self._path)
         above = self._layout.before
         for block in text:
@@ -237,64 +247,65 @@ class _Written:
         yield from text
 
     def table(self) -> Table:
-        """All rows."""
+        """Parse all rows of the file into a `Table`."""
         layout = self._layout
-        self.place(0)  # where all rows are shorter than the header
-        frames = list(self._parsed({}))
-        kinds = [[_kind(dtype) for dtype in frame.dtypes.sort_index()] for frame in frames]
-        mixed = [at for at, found in enumerate(zip(*kinds, strict=True)) if len(set(found)) > 1]
-        if mixed:  # words below numbers: these must stay as they were written
-            frames = list(self._parsed({"dtype": dict.fromkeys(mixed, str)}))
+        self.place(0)  # This raises if the rows are shorter than the header.
+        frames = list(self._parse_chunks({}))
+        kinds = [[_dtype_category(dtype) for dtype in frame.dtypes.sort_index()] for frame in frames]
+        mixed = [index for index, column_kinds in enumerate(zip(*kinds, strict=True)) if len(set(column_kinds)) > 1]
+        if mixed:  # A column has numbers in one chunk and text in another. Parse it as text to keep the spelling.
+            frames = list(self._parse_chunks({"dtype": dict.fromkeys(mixed, str)}))
         return Table(self._path, frames, layout.names, self.place, self._decimal, partial(self.place, None))
 
     def parts(self, schema: Schema) -> Iterator[tuple[Table, Array]]:
-        """As `table`, piece by piece, with the line of each row."""
+        """Yield the file as one `Table` per chunk, each with the line numbers of its rows."""
         self.place(0)
         starts, check_rows = list[int](), cache(partial(self.place, None))
-        words = [
-            at
-            for at, known in _categories(schema, self._layout).items()
-            if not all(map(is_number, filter(None, known)))
+        text_columns = [
+            index
+            for index, categories in _categories(schema, self._layout).items()
+            if not all(map(is_number, filter(None, categories)))
         ]
-        for frame in self._parsed({"dtype": dict.fromkeys(words, str)} if words else {}, starts):  # 1.10 is not 1.1
+        # Parse categorical columns as text, because the category "1.10" differs from "1.1".
+        for frame in self._parse_chunks({"dtype": dict.fromkeys(text_columns, str)} if text_columns else {}, starts):
             first, lines = int(frame.index[0]) if len(frame) else 0, np.array(starts[: len(frame)])
             del starts[: len(frame)]
 
-            def place(row: int, first: int = first) -> str:
+            def locate(row: int, first: int = first) -> str:
                 return self.place(first + row)
 
-            yield Table(self._path, [frame], self._layout.names, place, self._decimal, check_rows), lines
+            yield Table(self._path, [frame], self._layout.names, locate, self._decimal, check_rows), lines
 
     @property
     def _decimal(self) -> str | None:
         return "," if self._layout.decimal == "," else None
 
-    def _parsed(self, options: dict[str, Any], starts: list[int] | None = None) -> Iterator[pd.DataFrame]:
+    def _parse_chunks(self, options: dict[str, Any], starts: list[int] | None = None) -> Iterator[pd.DataFrame]:
         layout = self._layout
         size = self._path.stat().st_size
         with uncompressed(self._path) as file:
-            feed = _Feed(self._counted(self._body(file, starts)))
+            feed = _TextFeed(self._count_lines(self._data_blocks(file, starts)))
             try:
-                pieces = pd.read_csv(
+                chunks = pd.read_csv(
                     feed,
                     sep=layout.separator,
                     decimal=layout.decimal,
                     header=None,
-                    names=range(layout.cells + 1),  # one more, which shows rows that are too long
+                    names=range(layout.cells + 1),  # The extra column reveals rows that are too long.
                     index_col=False,
                     quotechar=layout.quote,
                     skipinitialspace=layout.separator != "\t",
                     na_filter=False,
                     low_memory=False,
-                    chunksize=max(_ROWS, _PIECE // self._line),
-                    **{**_EXACT, **options},
+                    chunksize=max(_MIN_CHUNK_ROWS, _PIECE // self._mean_line_length),
+                    **{**_EXACT_FLOAT_OPTIONS, **options},
                 )
-                for piece in with_progress(pieces, -(-size // _PIECE), f"reading {self._path.name}"):
-                    piece = piece.copy()  # columns of one type lie together then, and are found at once
-                    beyond = piece[range(layout.width, layout.cells + 1)]
+                for chunk in with_progress(chunks, -(-size // _PIECE), f"reading {self._path.name}"):
+                    chunk = chunk.copy()  # Copying consolidates the columns of each dtype, which speeds up access.
+                    beyond = chunk[range(layout.width, layout.cells + 1)]
                     if (long := (beyond != "").any(axis=1)).any():
-                        self.place(int(piece.index[long.argmax()]))
-                    yield shrunk(piece, layout.width)
+                        self.place(int(chunk.index[long.argmax()]))
+                    yield shrunk(chunk, layout.width)
             except pd.errors.EmptyDataError:
                 return
             except pd.errors.ParserError as error:
@@ -304,47 +315,52 @@ class _Written:
                     raise MemoryError from error
                 self.place(None)
                 reason = str(error).strip().rstrip(".")
-                raise DataError(f"{self._path} cannot be read as a table ({reason}): save it again as CSV.") from error
+                raise DataError(f"Cannot parse {self._path} as a table ({reason}). Save it again as CSV.") from error
 
-    def _counted(self, text: Iterator[str]) -> Iterator[str]:
-        self._lines = 0
+    def _count_lines(self, text: Iterator[str]) -> Iterator[str]:
+        self._line_count = 0
         for block in text:
-            self._lines += block.count("\n") + (not block.endswith("\n"))
+            self._line_count += block.count("\n") + (not block.endswith("\n"))
             yield block
 
     def lines(self, rows: int) -> Array:
-        """The line in which each of the `rows` begins, counted from 1 as editors do; after `table`."""
+        """Return the 1-based line number at which each of the `rows` data rows starts. Call `parse_table` first."""
         first = self._layout.before + 1
-        if self._lines == rows:  # nothing lies between them, and none has several
+        if self._line_count == rows:  # There are no skipped lines and no multi-line rows.
             return np.arange(first, first + rows)
         with uncompressed(self._path) as file:
-            lines = (line for text in self._body(file) for line in lines_of(text))
-            return np.array([first + at for at, _ in records(lines, self._layout.separator, self._layout.quote)])
+            lines = (line for text in self._data_blocks(file) for line in lines_of(text))
+            return np.array(
+                [first + offset for offset, _ in records(lines, self._layout.separator, self._layout.quote)]
+            )
 
     def place(self, row: int | None) -> str:
-        """The line in which a row is, counted from 1 as editors do; with None only the rows are looked at."""
+        """Return the location of a data row, such as "line 7", raising `DataError` if it has the wrong number of cells.
+
+        If `row` is None, check the number of cells in every row.
+        """
         layout = self._layout
         with uncompressed(self._path) as file:
-            lines = (line for text in self._body(file) for line in lines_of(text))
-            for at, (begins, cells) in enumerate(records(lines, layout.separator, layout.quote)):
-                line = layout.before + begins + 1
-                if row not in (None, at):
+            lines = (line for text in self._data_blocks(file) for line in lines_of(text))
+            for index, (offset, cells) in enumerate(records(lines, layout.separator, layout.quote)):
+                line = layout.before + offset + 1
+                if row not in (None, index):
                     continue
                 if (len(cells) < layout.width and not layout.ragged) or len(trimmed(cells)) > layout.width:
                     if any("\n" in cell for cell in cells):
-                        raise DataError(f"{self._path} has a lone quotation mark in line {line}: add the second one.")
-                    others = "the header" if layout.names and at == 0 else "others"
+                        raise DataError(f"{self._path} has an unmatched quote in line {line}. Add the closing quote.")
+                    reference = "the header has" if layout.names and index == 0 else "other rows have"
                     raise DataError(
-                        f"{self._path} has {len(cells)} cell{'s' * (len(cells) > 1)} in line {line}, but "
-                        f"{layout.width} in {others}: correct that line."
+                        f"Line {line} of {self._path} has {len(cells)} cell{'s' * (len(cells) > 1)}, but {reference} "
+                        f"{layout.width}. Correct that line."
                     )
                 if row is not None:
                     return f"line {line}"
-        return "its last line"
+        return "the last line"
 
 
-def _kind(dtype: Any) -> str:
-    """What may not change within a column."""
+def _dtype_category(dtype: Any) -> str:
+    """Return the category of a dtype, which must be the same for a column in all chunks. All numbers share one."""
     return "number" if dtype.kind in "iuf" else str(dtype.kind)
 
 
@@ -355,13 +371,19 @@ _ARFF_ROW = re.compile(r"\s*[^\s%]")
 def read_arff(
     path: Path, labels: str | None = None, schema: Schema | None = None, /, *, behavior: Behavior = CURRENT
 ) -> Content:
-    """Features and labels, as `read_table` reads them: SciPy's reader knows no quoted classes, and no lines."""
+    """Read features and labels from a dense ARFF file.
+
+    SciPy's reader is not used, because it supports neither quoted class names nor line numbers in errors.
+    """
     with reading(path), uncompressed(path) as file:
         lines = chain.from_iterable(map(lines_of, blocks(file, "latin-1", path)))
         if not any(_ARFF_DATA.match(line) for line in lines):
-            raise DataError(f"{path} is no ARFF file, for it has no line @data: save it again, or as CSV.")
+            raise DataError(f"{path} is not a valid ARFF file: it has no @data line. Save it again as ARFF or CSV.")
         if next((line for line in lines if _ARFF_ROW.match(line)), "").lstrip().startswith("{"):
-            raise DataError(f"{path} is a sparse ARFF file: save it with Weka's filter SparseToNonSparse, or as CSV.")
+            raise DataError(
+                f"{path} is a sparse ARFF file, which is not supported. Convert it with Weka's SparseToNonSparse "
+                "filter, or save it as CSV."
+            )
     return read_table(path, labels, schema, behavior=behavior)
 
 
@@ -370,11 +392,11 @@ _SNIFFED_LINES = 20
 
 
 def read_unnamed(path: Path, labels: str | None = None, /, *, behavior: Behavior = CURRENT) -> Content | None:
-    """What is stored in `path`; None if it is no table of text."""
+    """Read a file with an unknown extension as an SVMlight or delimited text table. Return None if it is neither."""
     if (reader := _sniff_reader(path, behavior)) is None:
         return None
-    of_ucr = labels is None and path.name.upper().endswith(("_TRAIN", "_TEST"))  # time series, behind their class
-    return reader(path, "first" if of_ucr else labels)
+    is_ucr = labels is None and path.name.upper().endswith(("_TRAIN", "_TEST"))  # UCR rows start with the class.
+    return reader(path, "first" if is_ucr else labels)
 
 
 def _sniff_reader(path: Path, behavior: Behavior) -> Reader | None:

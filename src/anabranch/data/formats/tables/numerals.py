@@ -1,4 +1,4 @@
-"""Numbers as people and spreadsheets write them: 1e-3, +5, .5, and 1.234,5 where that can mean only one number."""
+"""Parsing of numbers in text tables, such as 1e-3, +5, .5 and 1.234,5, and recognition of dates and missing values."""
 
 import re
 from collections.abc import Iterable
@@ -8,9 +8,9 @@ MISSING = frozenset(
     {"", "?", "na", "n/a", "#n/a", "nan", "-nan", "<na>", "null", "none", "nil", "missing", "-", "--", "."}
 )
 NO_CLASS = MISSING - {"none", "nil", "missing", "-", "--", "."}
-"""Of these the ones that are no class of their own either."""
+"""The missing-value markers that are not accepted as class names. The others, such as "none", can be classes."""
 
-_SPACES = "' \u00a0\u202f\u2009’"  # between thousands: they mean nothing else
+_SPACES = "' \u00a0\u202f\u2009’"  # Thousands separators that cannot be decimal marks.
 _MONTH = "(?:jan|feb|mar|apr|may|jun|jul|aug|sep|oct|nov|dec)[a-z]{0,6}"
 _DATE = re.compile(
     r"(?:\d{4}([-/.])\d{1,2}\1\d{1,2}|\d{1,2}([-/. ])(?:\d{1,2}|[a-z]{3,9})\2(?:\d{4}|\d\d)|[a-z]{3,9} \d{1,2}, \d{4}"
@@ -22,67 +22,69 @@ _UNIT = (
     r"[%‰°$€£¥]|° ?[CF]|[munµkMG]?(?:m|g|l|s|V|A|Hz|Pa|bar|mol)[²³]?|c?m[²³]?|min|h|kB|[MG]B|kcal|in|ft|lbs?|mph"
     "|km/h|m/s"
 )
-"""Of measures, as far as they are taken for units: 1st and 9E are words."""
+"""The recognized units of measurement. The list is explicit, so that values such as 1st and 9E remain text."""
 
 
 @lru_cache
-def _plain(decimal: str) -> re.Pattern[str]:
+def _number_pattern(decimal: str) -> re.Pattern[str]:
     point = re.escape(decimal)
     return re.compile(rf"[+-]?(?:\d+(?:{point}\d*)?|{point}\d+)(?:[eE][+-]?\d+)?", re.ASCII)
 
 
 @lru_cache
-def _grouped(decimal: str) -> re.Pattern[str]:
+def _grouped_number_pattern(decimal: str) -> re.Pattern[str]:
     marks = f"[{_SPACES}]|{re.escape('.' if decimal == ',' else ',')}"
     return re.compile(rf"[+-]?[1-9]\d{{0,2}}({marks})\d{{3}}(?:\1\d{{3}})*(?:{re.escape(decimal)}\d*)?", re.ASCII)
 
 
 def is_missing(text: str) -> bool:
-    """Whether this stands for no value."""
+    """Return whether a table cell is a missing-value marker, such as "", "NA" or "?"."""
     return text.lower() in MISSING
 
 
 def is_number(text: str) -> bool:
-    """Whether this is a number with a decimal point or a decimal comma."""
-    # Most numbers are whole, and known without the patterns.
-    return (text.isascii() and text.isdecimal()) or bool(_plain(".").fullmatch(text) or _plain(",").fullmatch(text))
+    """Return whether `text` is an integer or a number with a decimal point or decimal comma."""
+    # Most numbers are integers, which can be recognized without a regex.
+    return (text.isascii() and text.isdecimal()) or bool(
+        _number_pattern(".").fullmatch(text) or _number_pattern(",").fullmatch(text)
+    )
 
 
 def is_date(text: str) -> bool:
-    """Whether this is a date, perhaps with a time of the day."""
+    """Return whether `text` is a date, optionally followed by a time."""
     return bool(_DATE.fullmatch(text))
 
 
 def is_measure(text: str) -> bool:
-    """Whether this is a number with a unit: 12%, $5, 5.1 cm."""
-    found = re.fullmatch(rf"([$€£¥]?) ?([+-]?[\d.,]+) ?((?:{_UNIT})?)", text)
-    return bool(found and (found[1] or found[3]) and is_number(found[2]))
+    """Return whether `text` is a number with a unit, such as 12%, $5 or 5.1 cm."""
+    match = re.fullmatch(rf"([$€£¥]?) ?([+-]?[\d.,]+) ?((?:{_UNIT})?)", text)
+    return bool(match and (match[1] or match[3]) and is_number(match[2]))
 
 
 def number(text: str, decimal: str) -> float | int | None:
-    """The number that `text` is with this decimal sign; None if it is none."""
+    """Parse `text` as a number with the decimal mark `decimal`. Return None if it is not a number."""
     text = text.replace("\u2212", "-")
-    if _grouped(decimal).fullmatch(text):
+    if _grouped_number_pattern(decimal).fullmatch(text):
         text = re.sub(rf"[{_SPACES}{'.' if decimal == ',' else ','}]", "", text)
-    if not _plain(decimal).fullmatch(text):
+    if not _number_pattern(decimal).fullmatch(text):
         return None
     text = text.replace(decimal, ".")
     return int(text) if text.lstrip("+-").isdigit() else float(text)
 
 
 def any_number(text: str) -> float | int | None:
-    """The number that `text` is, whatever its decimal sign; None if it is none."""
-    found = number(text, ".")
-    return number(text, ",") if found is None else found
+    """Parse `text` as a number with a decimal point or, failing that, a decimal comma. Return None if both fail."""
+    value = number(text, ".")
+    return number(text, ",") if value is None else value
 
 
 def decimal_signs(texts: Iterable[str]) -> set[str]:
-    """The decimal signs that these must have: 1,5 a comma; 1,234 may be either, and counts for none."""
-    signs = set()
+    """Return the decimal marks that the strings require. "1,5" requires a comma, and the ambiguous "1,234" neither."""
+    marks = set()
     for text in texts:
         if "." not in text and "," not in text:
             continue
         point, comma = number(text, ".") is not None, number(text, ",") is not None
         if point != comma:
-            signs.add("." if point else ",")
-    return signs
+            marks.add("." if point else ",")
+    return marks

@@ -1,4 +1,4 @@
-"""Tables in Apache's binary formats: `.parquet`, and `.feather` or `.arrow`."""
+"""Reader for Apache's binary table formats: `.parquet`, `.feather` and `.arrow`."""
 
 import re
 from dataclasses import replace
@@ -18,56 +18,60 @@ from anabranch.errors import DataError, UsageError
 def read_parquet(
     path: Path, labels: str | None = None, schema: Schema | None = None, /, *, behavior: Behavior = CURRENT
 ) -> Content:
-    """Features and labels of a table; `roles.extract_with_sidecar` says where they are.
-
-    Raises:
-        DataError: a cell is missing, a column holds no numbers, or the file is damaged.
-        UsageError: pyarrow is not installed, the file cannot be read, or it is not clear which column holds the labels.
-    """
+    """Read features and labels from a Parquet or Feather file. See `roles.extract_with_sidecar` for their selection."""
     index = list[str]()
-    found = extract_with_sidecar(_opened(path, labels, index), labels, schema, _opened, behavior)
+    content = extract_with_sidecar(_open_table(path, labels, index), labels, schema, _open_table, behavior)
     notes = [
-        f"{path} has '{name}' as the index of its rows, which is left out: save table.reset_index() if it is a feature."
+        f"Ignoring the index '{name}' of {path}. To use it as a feature, save table.reset_index() instead."
         for name in index
-        if not re.fullmatch(r"__index_level_\d+__", name)  # as pandas calls one without a name
+        if not re.fullmatch(r"__index_level_\d+__", name)  # pandas stores an unnamed index under this name.
     ]
-    return replace(found, notes=(*notes, *found.notes))
+    return replace(content, notes=(*notes, *content.notes))
 
 
-def _opened(path: Path, labels: str | None = None, left_out: list[str] | None = None) -> Table:
-    """The table without the index that pandas may have saved, unless that has the `labels`."""
+def _open_table(path: Path, labels: str | None = None, dropped: list[str] | None = None) -> Table:
+    """Read a Parquet or Feather table without the index columns saved by pandas, unless `labels` names one.
+
+    The names of the dropped columns are appended to `dropped`.
+    """
     try:
         import pyarrow
         from pyarrow import feather, parquet
     except ImportError as error:
-        raise UsageError(f"{path} needs pyarrow: install it with  pip install 'anabranch[parquet]'") from error
+        raise UsageError(
+            f"Reading {path} requires pyarrow. Install it with: pip install 'anabranch[parquet]'"
+        ) from error
     with reading(path):
         with path.open("rb") as file:
-            whole = file.read(4) == b"PAR1"
+            is_parquet = file.read(4) == b"PAR1"
             file.seek(0)
             try:
-                found = parquet.read_table(file) if whole else feather.read_table(file)
+                arrow_table = parquet.read_table(file) if is_parquet else feather.read_table(file)
             except (pyarrow.ArrowInvalid, pyarrow.ArrowNotImplementedError, OSError) as error:
                 reason = str(error).strip().splitlines()[0].rstrip(".")
-                raise DataError(f"{path} is damaged ({reason}): save or fetch it again.") from error
-        saved = (found.schema.pandas_metadata or {}).get("index_columns", [])
-        index = [name for name in saved if isinstance(name, str) and name in found.column_names and name != labels]
-        if left_out is not None:
-            left_out += index
-        return _table(path, found.drop_columns(index))
+                raise DataError(f"{path} is corrupt ({reason}). Save or download it again.") from error
+        saved = (arrow_table.schema.pandas_metadata or {}).get("index_columns", [])
+        index = [
+            name for name in saved if isinstance(name, str) and name in arrow_table.column_names and name != labels
+        ]
+        if dropped is not None:
+            dropped += index
+        return _from_arrow(path, arrow_table.drop_columns(index))
 
 
-def _table(path: Path, found: Any) -> Table:
-    """The columns as pandas has them."""
+def _from_arrow(path: Path, arrow_table: Any) -> Table:
+    """Convert a pyarrow table to a `Table`, rejecting nested and binary columns."""
     from pyarrow import types
 
-    for column in found.schema:
+    for column in arrow_table.schema:
         if types.is_nested(column.type) or types.is_binary(column.type):
             raise DataError(
-                f"{path} has values of the type {column.type} in column '{column.name}': save the pictures as files, "
-                "or lists as one column for each of their numbers."
+                f"Column '{column.name}' of {path} has the unsupported type {column.type}. Save images as files, "
+                "and lists as one column per element."
             )
-    names = tuple(found.column_names)
-    frame: pd.DataFrame = found.rename_columns([str(at) for at in range(len(names))]).to_pandas(ignore_metadata=True)
+    names = tuple(arrow_table.column_names)
+    frame: pd.DataFrame = arrow_table.rename_columns([str(index) for index in range(len(names))]).to_pandas(
+        ignore_metadata=True
+    )
     frame.columns = range(len(names))
     return Table(path, [shrunk(frame, len(names))], names, lambda row: f"row {row + 1}", ".")

@@ -1,6 +1,6 @@
-"""The roles of a table's columns: labels, row numbers and features.
+"""Selection of the label and feature columns of a table, and removal of ID and date columns.
 
-The labels may also be in a file of their own, such as `y_train.csv` beside `X_train.csv`.
+The labels may also be in a separate file, such as `y_train.csv` next to `X_train.csv`.
 """
 
 import difflib
@@ -29,207 +29,244 @@ _LABELS = (
     *("label", "labels", "class", "classes", "target", "targets", "y", "species", "diagnosis", "variety", "outcome"),
     *("response", "category", "class label", "class name", "target name", "target names", "ground truth", "digit"),
 )
-_NUMBERING = re.compile(
+_ID_NAME = re.compile(
     r"|#|unnamed: \d+|level_0|.*[ _]id|(?:row|index|idx|id|nr|no|s\.?no)\.?"
     r"|(?:row|sample|record|instance)[ _]?(?:id|names?|no|nr|number)",
     re.IGNORECASE,
 )
-_CAMEL = re.compile(r".*[a-z](?:Id|ID)")  # PassengerId
-_UNLABELLED = {"test", "x", "features", "unlabeled", "unlabelled"}
-_FEW = 100  # classes at most, where nothing but the values tells that these are classes
-_LISTED = 12
-_NO_VALUE = (-99, -999, -9999, -99999)
+_CAMEL_CASE_ID = re.compile(r".*[a-z](?:Id|ID)")  # PassengerId
+_UNLABELED_WORDS = {"test", "x", "features", "unlabeled", "unlabelled"}
+_MAX_CLASSES = 100  # Maximum number of classes in a column that is recognized as labels by its values alone.
+_MAX_LISTED = 12
+_MISSING_SENTINELS = (-99, -999, -9999, -99999)
 
 
 def content(table: Table, labels: str | None, schema: Schema | None = None) -> Content:
-    """Features and labels of a table.
+    """Split a parsed table into features and labels.
 
-    The labels are the column that `labels` names: by its name, as `first` or `last`, or by its number from 1; `none`
-    says that there are no labels. Without it they are, in this order: the column that is called label, class, target,
-    y, species, diagnosis or the like; the only column of words, if these recur; in a table without names that column
-    of the first and the last one whose values look like classes, if the other's do not.
+    `labels` selects the label column by name, by 1-based number, or as "first" or "last". "none" means that the table
+    has no labels. By default, the first of these rules that applies selects the column:
 
-    Where there is no such column, a table has no labels if its columns are all numbered (pixel0, pixel1, ...) or its
-    file is called so: test, X, features or unlabelled is a word of its name. Of any other table one has to say it.
+    1. The column named label, class, target, y, species, diagnosis or similar.
+    2. The only text column, if its values repeat.
+    3. In a table without column names, the first or last column, if only one of the two looks like class labels.
 
-    Columns that only number the rows are left out, and so are those with a date for each row, and those that say the
-    same as the labels.
+    If no rule applies, the table is unlabeled if all its columns are numbered (pixel0, pixel1, ...) or its file name
+    contains the word test, X, features or unlabeled. Otherwise the user must specify `labels`.
 
-    With the `schema` of a run, these columns are taken by their names, and no others; where all names are
-    others, columns are found as above.
+    ID columns, date columns and columns that duplicate the labels are dropped.
+
+    If `schema` names the training columns, exactly those are selected by name. If none of the names match, the rules
+    above apply.
     """
     if not len(table) or not table.columns:
-        raise DataError(f"{table.path} has no rows of values: save the table again.")
-    known = schema or Schema()
-    if any(place is not None for place in places(known.columns, table.names or [])):
-        return _as_learnt(table, labels, known)
-    if known.width and known.encoding and len(every := list(range(table.frames[0].shape[1]))) > len(table.columns):
-        if len(every) != known.width:  # without names, an empty column may be any
-            raise DataError(f"{table.path} has {len(every)} columns: give the run's {known.width}, or name them alike.")
-        return _content(table, None, None, every, _in_order(table, every, known), known)
-    if len(table.columns) == known.width:
-        return _content(table, None, None, table.columns, _in_order(table, table.columns, known), known)
+        raise DataError(f"Found no data rows in {table.path}. Provide a table with at least one row.")
+    expected = schema or Schema()
+    if any(position is not None for position in places(expected.columns, table.names or [])):
+        return _select_training_columns(table, labels, expected)
+    if (
+        expected.width
+        and expected.encoding
+        and len(all_columns := list(range(table.frames[0].shape[1]))) > len(table.columns)
+    ):
+        if (
+            len(all_columns) != expected.width
+        ):  # Without names, there is no way to tell which empty columns are features.
+            raise DataError(
+                f"{table.path} has {len(all_columns)} columns, but the model was trained on {expected.width}. "
+                f"Provide those {expected.width}, or add a header with the training column names."
+            )
+        return _build_content(
+            table, None, None, all_columns, _describe_positional_match(table, all_columns, expected), expected
+        )
+    if len(table.columns) == expected.width:
+        return _build_content(
+            table, None, None, table.columns, _describe_positional_match(table, table.columns, expected), expected
+        )
     if len(table.columns) == 1 and labels is None:
         raise DataError(
-            f"{table.path} has a single column, {table.called(table.columns[0])}: a table has features beside its "
-            "labels, with commas, semicolons, tabs or blanks between them."
+            f"Found only {table.called(table.columns[0])} in {table.path}, but a table needs features and labels. "
+            "Separate the columns with commas, semicolons, tabs or spaces."
         )
     notes: list[str] = []
-    chosen = None if labels is None else _named(table, labels)
+    label_index = None if labels is None else _resolve_column(table, labels)
     filled = set(table.columns)
-    if empty := [at for at, name in enumerate(table.names or []) if name and at not in filled]:
-        notes.append(f"{_list(table, empty)} of {table.path} is empty, and left out")
-    weights = None if known.weights is None else _named(table, known.weights, "sample_weight")
-    ignored = {weights, *(_named(table, name, "ignore") for name in known.ignored)}
-    columns = _telling(table, chosen, ignored, notes)
+    if empty := [index for index, name in enumerate(table.names or []) if name and index not in filled]:
+        notes.append(f"Ignoring {_describe_columns(table, empty)} of {table.path}: no values")
+    weights = None if expected.weights is None else _resolve_column(table, expected.weights, "sample_weight")
+    ignored = {weights, *(_resolve_column(table, name, "ignore") for name in expected.ignored)}
+    columns = _drop_ids_and_dates(table, label_index, ignored, notes)
     if labels is None:
-        chosen, why = _guessed(table, columns, plain=known.encoding == ())
-        notes += [why] if why else []
-    if chosen is None:
+        label_index, note = _guess_label_column(table, columns, numeric_only=expected.encoding == ())
+        notes += [note] if note else []
+    if label_index is None:
         y = None
     else:
-        y = table.values(chosen)
-        same = [at for at in columns if at != chosen and _says_the_same(table, at, y)]
-        if same:
-            notes.append(f"{_list(table, same)} of {table.path} says the same as the labels, and is left out")
-        columns = [at for at in columns if at != chosen and at not in same]
-    alike = [at for at in columns if table.is_text(at) and table.texts[at].one_word]
-    if alike and len(table) > 1:
-        notes.append(f"{_list(table, alike)} of {table.path} has the same word in every row, and is left out")
-        columns = [at for at in columns if at not in alike]
-    if known.encoding != () and (unique := [at for at in columns if _names_rows(table, at)]):
-        notes.append(f"{_list(table, unique)} of {table.path} has another text in most rows, and is left out")
-        columns = [at for at in columns if at not in unique]
+        y = table.values(label_index)
+        duplicates = [index for index in columns if index != label_index and _duplicates_labels(table, index, y)]
+        if duplicates:
+            notes.append(
+                f"Ignoring {_describe_columns(table, duplicates)} of {table.path}: same information as the labels"
+            )
+        columns = [index for index in columns if index != label_index and index not in duplicates]
+    constant = [index for index in columns if table.is_text(index) and table.texts[index].one_word]
+    if constant and len(table) > 1:
+        notes.append(f"Ignoring {_describe_columns(table, constant)} of {table.path}: same text in every row")
+        columns = [index for index in columns if index not in constant]
+    if expected.encoding != () and (unique := [index for index in columns if _is_free_text(table, index)]):
+        notes.append(f"Ignoring {_describe_columns(table, unique)} of {table.path}: different text in most rows")
+        columns = [index for index in columns if index not in unique]
     if not columns:
-        raise DataError(f"{table.path} has no column of features beside {_list(table, table.columns)}: add some.")
-    weighted = None if weights is None else table.values(weights)
-    found = _content(table, chosen, y, columns, notes + _in_order(table, columns, known), known)
-    return replace(found, weights=weighted)
+        raise DataError(
+            f"Found no usable features in {table.path}, which has only {_describe_columns(table, table.columns)}. "
+            "Add a feature column."
+        )
+    sample_weights = None if weights is None else table.values(weights)
+    extracted = _build_content(
+        table, label_index, y, columns, notes + _describe_positional_match(table, columns, expected), expected
+    )
+    return replace(extracted, weights=sample_weights)
 
 
-def _in_order(table: Table, columns: list[int], schema: Schema) -> list[str]:
-    """A note where names do not match; columns of another number are refused for that."""
+def _describe_positional_match(table: Table, columns: list[int], schema: Schema) -> list[str]:
+    """Return a note that columns are matched to the training columns by position, because their names differ.
+
+    There is no note if the number of columns differs too, because that raises an error later.
+    """
     if not table.names or len(columns) != len(schema.columns):
         return []
     return [
-        f"{table.path} calls its columns otherwise than the data from which the run has learnt: they are taken in "
-        f"their order, '{table.names[columns[0]]}' for '{schema.columns[0]}', and so on"
+        f"The column names in {table.path} differ from those of the training data. Matching columns by position: "
+        f"'{table.names[columns[0]]}' as '{schema.columns[0]}', and so on"
     ]
 
 
-def _as_learnt(table: Table, labels: str | None, schema: Schema) -> Content:
-    """The columns from which a run has learnt, by their names, and its labels, if they are there."""
+def _select_training_columns(table: Table, labels: str | None, schema: Schema) -> Content:
+    """Select by name the feature columns that the model was trained on, and the label column if it is present."""
     names = table.names or []
-    found = places(schema.columns, names)
-    for at, name in zip(found, schema.columns, strict=True):
-        if at is None or not (schema.encoding or at in table.columns):
-            lacks, remedy = ("column", "add it") if at is None else ("value in column", "fill it in")
-            raise DataError(f"{table.path} has no {lacks} '{name}', from which the run has learnt: {remedy}.")
-    columns = [at for at in found if at is not None]
-    others = [at for at in table.columns if at not in set(columns)]
+    indices = places(schema.columns, names)
+    for index, name in zip(indices, schema.columns, strict=True):
+        if index is None or not (schema.encoding or index in table.columns):
+            problem, remedy = ("missing from", "Add it") if index is None else ("empty in", "Fill in its values")
+            raise DataError(f"The model was trained on column '{name}', which is {problem} {table.path}. {remedy}.")
+    columns = [index for index in indices if index is not None]
+    others = [index for index in table.columns if index not in set(columns)]
     if labels is None or schema.width is not None:
-        chosen, why = _labels_learnt(table, others, schema.label_column)
+        label_index, note = _find_training_label(table, others, schema.label_column)
     else:
-        chosen, why = _named(table, labels), ""
-    notes = [why] if why else []
-    if further := [at for at in others if at != chosen]:
-        more = f" and {len(further) - _LISTED} more" if len(further) > _LISTED else ""
+        label_index, note = _resolve_column(table, labels), ""
+    notes = [note] if note else []
+    if unused := [index for index in others if index != label_index]:
+        more = f" and {len(unused) - _MAX_LISTED} more" if len(unused) > _MAX_LISTED else ""
         notes.append(
-            f"{_list(table, further[:_LISTED])}{more} of {table.path} is left out, for the run has not learnt from it"
+            f"Ignoring {_describe_columns(table, unused[:_MAX_LISTED])}{more} of {table.path}: not used in training"
         )
-    if chosen is not None and schema.width is not None:
-        texts, codes = table.written(chosen)
-        return _content(table, chosen, np.array(texts, object)[codes], columns, notes, schema)
-    return _content(table, chosen, None if chosen is None else table.values(chosen), columns, notes, schema)
+    if label_index is not None and schema.width is not None:
+        texts, codes = table.written(label_index)
+        return _build_content(table, label_index, np.array(texts, object)[codes], columns, notes, schema)
+    return _build_content(
+        table, label_index, None if label_index is None else table.values(label_index), columns, notes, schema
+    )
 
 
-def _labels_learnt(table: Table, others: list[int], name: str | None) -> tuple[int | None, str]:
-    """Which column beside the features holds the labels, that the run calls `name`; and what to say about it."""
-    names = [(table.names or [])[at] for at in others]
+def _find_training_label(table: Table, others: list[int], name: str | None) -> tuple[int | None, str]:
+    """Find the label column among the non-feature columns `others`, given its `name` in the training data.
+
+    Returns the column index or None, and a note for the user, which may be empty.
+    """
+    names = [(table.names or [])[index] for index in others]
     if name == "":
         return None, ""
     if name is not None:
-        if (place := places([name], names)[0]) is not None:
-            return others[place], ""
-        others = [at for at, other in zip(others, names, strict=True) if _spoken(other) in _LABELS]
+        if (position := places([name], names)[0]) is not None:
+            return others[position], ""
+        others = [index for index, other in zip(others, names, strict=True) if _normalize_column_name(other) in _LABELS]
     with suppress(UsageError, DataError):
-        chosen, why = _guessed(table, others)
-        if chosen is not None and name is not None:
-            why = _taken(table, chosen, f"which the run calls '{name}'")
-        return chosen, why if chosen is not None else ""
+        label_index, note = _guess_label_column(table, others)
+        if label_index is not None and name is not None:
+            note = _describe_label_choice(table, label_index, f"in place of the training column '{name}'")
+        return label_index, note if label_index is not None else ""
     return None, ""
 
 
-def _content(
-    table: Table, chosen: int | None, y: Array | None, columns: list[int], notes: list[str], schema: Schema
+def _build_content(
+    table: Table, label_index: int | None, y: Array | None, columns: list[int], notes: list[str], schema: Schema
 ) -> Content:
-    """The labels `y` of the `chosen` column, if there is one, and the features in `columns`."""
-    names = tuple(table.names[at] for at in columns) if table.names else ()
+    """Build a `Content` from the feature `columns` of a table and the labels `y` from column `label_index`."""
+    names = tuple(table.names[index] for index in columns) if table.names else ()
     if schema.encoding is None:
-        of_words = [at for at in columns if table.has_categories(at)]
-        plain = not (of_words or table.has_gaps(columns))
+        categorical = [index for index in columns if table.has_categories(index)]
+        numeric_only = not (categorical or table.has_gaps(columns))
     else:
-        of_words = [at for at, column in zip(columns, schema.encoding, strict=False) if column.categories]
-        plain = not schema.encoding
-    x, words = (table.features(columns), None) if plain else table.coded(columns, of_words)
-    if coded := _codes(x):
-        codes = " and ".join(map(str, sorted(set(coded.values()))))
+        categorical = [index for index, column in zip(columns, schema.encoding, strict=False) if column.categories]
+        numeric_only = not schema.encoding
+    x, categories = (table.features(columns), None) if numeric_only else table.coded(columns, categorical)
+    if sentinels := _find_sentinels(x):
+        values = " and ".join(map(str, sorted(set(sentinels.values()))))
         notes.append(
-            f"{_list(table, [columns[to] for to in coded])} of {table.path} has {codes}, far below all else: if that "
-            "stands for no value, fill it in, or leave such rows out"
+            f"Found {values} in {_describe_columns(table, [columns[position] for position in sentinels])} of "
+            f"{table.path}, far below all other values. If this marks missing values, fill them in or remove those rows"
         )
-    label_column = table.names[chosen] if table.names and chosen is not None else ""
+    label_column = table.names[label_index] if table.names and label_index is not None else ""
     return Content(
-        x, y, notes=tuple(f"{note}." for note in notes), columns=names, label_column=label_column, words=words
+        x, y, notes=tuple(f"{note}." for note in notes), columns=names, label_column=label_column, words=categories
     )
 
 
 def has_labels(table: Table) -> bool:
-    """Whether a column is called as labels are; or one has words, in a file that is not called as features are."""
-    called = any(_spoken(name) in _LABELS for name in table.names or [])
-    return called or (any(map(table.is_text, table.columns)) and not _is_unlabelled(table, []))
+    """Return whether a table appears to contain its own labels.
+
+    It does if a column has a standard label name, or if it has a text column and the file name does not indicate
+    unlabeled data.
+    """
+    has_label_name = any(_normalize_column_name(name) in _LABELS for name in table.names or [])
+    return has_label_name or (any(map(table.is_text, table.columns)) and not _is_unlabeled(table, []))
 
 
 def numbering(table: Table) -> list[int]:
-    """The columns that only number the rows."""
-    return [at for at in table.columns if _numbers_rows(table, at)]
+    """Return the indices of the columns that only contain row numbers or IDs."""
+    return [index for index in table.columns if _is_id_column(table, index)]
 
 
-def _telling(table: Table, chosen: int | None, ignored: set[int | None], notes: list[str]) -> list[int]:
-    """The columns that say more of a row than its number or date, and the `chosen` one; `notes` names the others."""
-    others = [at for at in table.columns if at != chosen and at not in ignored]
-    numbering = [at for at in others if _numbers_rows(table, at)]
-    dating = [at for at in others if at not in numbering and _dates_rows(table, at)]
-    if numbering:
-        notes.append(f"{_list(table, numbering)} of {table.path} only numbers the rows, and is left out")
-    if dating:
+def _drop_ids_and_dates(table: Table, label_index: int | None, ignored: set[int | None], notes: list[str]) -> list[int]:
+    """Return the columns other than ID, date and `ignored` columns, and report the ID and date columns in `notes`."""
+    others = [index for index in table.columns if index != label_index and index not in ignored]
+    id_indices = [index for index in others if _is_id_column(table, index)]
+    date_indices = [index for index in others if index not in id_indices and _is_date_column(table, index)]
+    if id_indices:
+        notes.append(f"Ignoring {_describe_columns(table, id_indices)} of {table.path}: row numbers or IDs")
+    if date_indices:
         notes.append(
-            f"{_list(table, dating)} of {table.path} has the dates of the rows, and is left out: add a column of "
-            "numbers, such as the month, if they matter"
+            f"Ignoring {_describe_columns(table, date_indices)} of {table.path}: dates. If they matter, add a numeric "
+            "column, such as the month"
         )
-    left_out = {*numbering, *dating, *ignored}
-    return [at for at in table.columns if at not in left_out]
+    dropped = {*id_indices, *date_indices, *ignored}
+    return [index for index in table.columns if index not in dropped]
 
 
-def _codes(x: Array) -> dict[int, int]:
-    """The columns whose least value is one that instruments write where they have none, far below all others."""
-    least = x.min(axis=0) if x.dtype.kind in "if" else np.zeros(0)
-    found = {int(to): int(least[to]) for to in np.flatnonzero(np.isin(least, _NO_VALUE))}
-    return {to: code for to, code in found.items() if (x[x[:, to] != code, to] > code / 10).all()}
+def _find_sentinels(x: Array) -> dict[int, int]:
+    """Return the sentinel, such as -999, of each column whose minimum looks like a marker for missing values."""
+    minima = x.min(axis=0) if x.dtype.kind in "if" else np.zeros(0)
+    candidates = {int(index): int(minima[index]) for index in np.flatnonzero(np.isin(minima, _MISSING_SENTINELS))}
+    return {
+        index: sentinel
+        for index, sentinel in candidates.items()
+        if (x[x[:, index] != sentinel, index] > sentinel / 10).all()
+    }
 
 
-def _named(table: Table, labels: str, option: str = "labels") -> int | None:
-    """The column that a person names; None for `none`."""
+def _resolve_column(table: Table, labels: str, option: str = "labels") -> int | None:
+    """Return the index of the column that the user specified by name, number, "first" or "last", or None for "none"."""
     names = list(table.names or [])
-    for alike in (str, str.lower):
-        found = [at for at in table.columns if names and alike(names[at]) == alike(labels)]
-        if len(found) > 1:
+    for normalize in (str, str.lower):
+        matches = [index for index in table.columns if names and normalize(names[index]) == normalize(labels)]
+        if len(matches) > 1:
             raise UsageError(
-                f"{table.path} has {len(found)} columns called '{labels}': choose one by its number, as in "
-                f"{flag(option)} {found[0] + 1}."
+                f"Found {len(matches)} columns named '{labels}' in {table.path}. Select one by its number instead, "
+                f"such as {matches[0] + 1}."
             )
-        if found:
-            return found[0]
+        if matches:
+            return matches[0]
     word = labels.lower()
     if word in ("first", "last"):
         return table.columns[0 if word == "first" else -1]
@@ -237,142 +274,162 @@ def _named(table: Table, labels: str, option: str = "labels") -> int | None:
         return None
     if word.isdecimal() and int(word) - 1 in table.columns:
         return int(word) - 1
-    near = difflib.get_close_matches(word, [names[at].lower() for at in table.columns if names], n=1)
-    hint = next((f"did you mean '{name}'?" for name in names if name.lower() in near), f"{_choices(table)}.")
-    raise UsageError(f"{table.path} has no column '{labels}' for {flag(option)}: {hint}")
+    close_matches = difflib.get_close_matches(word, [names[index].lower() for index in table.columns if names], n=1)
+    hint = next(
+        (f"Did you mean '{name}'?" for name in names if name.lower() in close_matches), f"{_describe_choices(table)}."
+    )
+    # The label column can come from either the labels or the target option, so neither is named.
+    purpose = "" if option == "labels" else f" for {flag(option)}"
+    raise UsageError(f"Found no column '{labels}'{purpose} in {table.path}. {hint}")
 
 
-def _guessed(table: Table, columns: list[int], *, plain: bool = True) -> tuple[int | None, str]:
-    """The column that must hold the labels, and what to say about it; `plain` features must be numbers."""
-    names = [_spoken(name) for name in table.names or []]
-    called = sorted((at for at in columns if names and names[at] in _LABELS), key=lambda at: _LABELS.index(names[at]))
-    if len(called) > 1:
-        called = [at for at in called if names[at] != "y"]  # a coordinate, beside x
-    if called:
-        words = next((at for at in called if table.is_text(at)), called[0])
-        others = [at for at in called if at != words and not _says_the_same(table, at, table.values(words))]
+def _guess_label_column(table: Table, columns: list[int], *, numeric_only: bool = True) -> tuple[int | None, str]:
+    """Guess the label column, and return its index (None for an unlabeled table) and a note for the user.
+
+    If `numeric_only` is set, categorical features are rejected.
+    """
+    names = [_normalize_column_name(name) for name in table.names or []]
+    candidates = sorted(
+        (index for index in columns if names and names[index] in _LABELS), key=lambda index: _LABELS.index(names[index])
+    )
+    if len(candidates) > 1:
+        candidates = [
+            index for index in candidates if names[index] != "y"
+        ]  # Next to another label name, y is probably a coordinate.
+    if candidates:
+        best = next((index for index in candidates if table.is_text(index)), candidates[0])
+        others = [
+            index for index in candidates if index != best and not _duplicates_labels(table, index, table.values(best))
+        ]
         if others:
             raise UsageError(
-                f"{_list(table, sorted([words, *others]))} of {table.path} may hold the labels: choose one by "
-                f"{flag('labels')}."
+                f"Several columns of {table.path} could contain the labels: "
+                f"{_describe_columns(table, sorted([best, *others]))}. Select one with {flag('labels')}."
             )
-        return words, ""
-    texts = [at for at in columns if table.is_text(at)]
-    if len(texts) == 1 and _recurs(table, texts[0]):
-        return texts[0], _taken(table, texts[0], "the only one of words")
-    # Whichever holds the labels, others must become numbers first.
-    table.check_texts([at for at in texts if plain or not table.has_categories(at)])
+        return best, ""
+    texts = [index for index in columns if table.is_text(index)]
+    if len(texts) == 1 and _has_repeated_values(table, texts[0]):
+        return texts[0], _describe_label_choice(table, texts[0], "because it is the only text column")
+    # Report invalid text columns first, because they must be fixed whichever column holds the labels.
+    table.check_texts([index for index in texts if numeric_only or not table.has_categories(index)])
     if not any(re.search("[a-z]", name) for name in names) and len(columns) > 1:
-        ends = [at for at in (columns[0], columns[-1]) if at not in table.texts and _like_classes(table.values(at))]
+        ends = [
+            index
+            for index in (columns[0], columns[-1])
+            if index not in table.texts and _looks_like_classes(table.values(index))
+        ]
         if len(ends) == 1:
-            return ends[0], _taken(table, ends[0], "whose values look like classes")
-    if _is_unlabelled(table, [names[at] for at in columns if names]):
-        return None, f"{table.path} is taken to have no labels: all its {len(columns)} columns are features"
+            return ends[0], _describe_label_choice(table, ends[0], "because its values look like classes")
+    if _is_unlabeled(table, [names[index] for index in columns if names]):
+        return None, f"Assuming that {table.path} has no labels. All {len(columns)} columns are used as features"
     raise UsageError(
-        f"it is not clear which column of {table.path} holds the labels: name it by {flag('labels')}; "
-        f"{_choices(table)}."
+        f"Cannot determine which column of {table.path} contains the labels. Select it with {flag('labels')}. "
+        f"{_describe_choices(table)}."
     )
 
 
-def _taken(table: Table, at: int, why: str) -> str:
-    return f"{table.called(at)} of {table.path}, {why}, is taken for the labels"
+def _describe_label_choice(table: Table, index: int, reason: str) -> str:
+    return f"Using {table.called(index)} of {table.path} as the labels, {reason}"
 
 
-def _spoken(name: str) -> str:
+def _normalize_column_name(name: str) -> str:
     return re.sub(r"[ _.-]+", " ", name).strip().lower()
 
 
-def _is_unlabelled(table: Table, names: list[str]) -> bool:
+def _is_unlabeled(table: Table, names: list[str]) -> bool:
     stems = {re.sub(r"\d+", "0", name) for name in names}
     numbered = len(names) > 1 and len(stems) == 1 and bool(re.search("[a-z].*0", stems.pop()))
-    return numbered or bool(_UNLABELLED & set(re.split(r"[^a-z]+", table.path.name.split(".")[0].lower())))
+    return numbered or bool(_UNLABELED_WORDS & set(re.split(r"[^a-z]+", table.path.name.split(".")[0].lower())))
 
 
-def _numbers_rows(table: Table, at: int) -> bool:
-    """Whether a column is called an index and nearly all its values differ; or counts, in a table without names."""
+def _is_id_column(table: Table, index: int) -> bool:
+    """Return whether a column contains only row numbers or IDs.
+
+    With a header, it must have an ID-like name and nearly unique values. Without one, only the first column qualifies.
+    """
     if table.names:
-        name = table.names[at].strip()
-        if not _NUMBERING.fullmatch(name) and not _CAMEL.fullmatch(name):
+        name = table.names[index].strip()
+        if not _ID_NAME.fullmatch(name) and not _CAMEL_CASE_ID.fullmatch(name):
             return False
-        return _share_of_different(table, at) > 0.9
-    if at != table.columns[0] or len(table.columns) < 3 or at in table.texts or len(table) < 3:
+        return _distinct_fraction(table, index) > 0.9
+    if index != table.columns[0] or len(table.columns) < 3 or index in table.texts or len(table) < 3:
         return False
-    values = table.values(at)
+    values = table.values(index)
     if values.dtype.kind != "i":
         return False
-    counts = bool((np.diff(values) == 1).all())
-    # Numbers of patients and the like: whole, nearly all different, and the only such column.
-    return counts or (
+    is_consecutive = bool((np.diff(values) == 1).all())
+    # IDs such as patient numbers are nearly unique integers, in a table that has no other such column.
+    return is_consecutive or (
         len(table) > 20
-        and _share_of_different(table, at) > 0.9
-        and not any(_share_of_different(table, other) > 0.5 for other in table.columns[1:] if other not in table.texts)
+        and _distinct_fraction(table, index) > 0.9
+        and not any(_distinct_fraction(table, other) > 0.5 for other in table.columns[1:] if other not in table.texts)
     )
 
 
-def _dates_rows(table: Table, at: int) -> bool:
-    """Whether nearly every row has a date of its own there, as in a time series."""
-    dates = at in table.texts and all(is_date(value) for value in table.texts[at].values if value)
-    return dates and _share_of_different(table, at) > 0.9
+def _is_date_column(table: Table, index: int) -> bool:
+    """Return whether a column has a different date in nearly every row, as in a time series."""
+    dates = index in table.texts and all(is_date(value) for value in table.texts[index].values if value)
+    return dates and _distinct_fraction(table, index) > 0.9
 
 
-def _names_rows(table: Table, at: int) -> bool:
-    """Whether a column has names, tickets or free text, from which nothing general is learnt."""
-    texts = table.texts.get(at)
+def _is_free_text(table: Table, index: int) -> bool:
+    """Return whether a column has mostly unique text, such as names or ticket codes, which is useless as a feature."""
+    texts = table.texts.get(index)
     if (
         texts is None
         or 10 * texts.odd[1] < len(table) - texts.missing[1]
-        or (texts.words and not table.has_categories(at))
+        or (texts.words and not table.has_categories(index))
     ):
         return False
-    odd = sum(number is None for number in texts.numbers)
-    return odd > max(_LISTED, texts.odd[1] // 2)
+    distinct_texts = sum(number is None for number in texts.numbers)
+    return distinct_texts > max(_MAX_LISTED, texts.odd[1] // 2)
 
 
-def _share_of_different(table: Table, at: int) -> float:
-    """Of the rows; 0 for numbers with decimals, which number nothing."""
-    if at in table.texts:
-        return len(table.texts[at].values) / len(table)
-    values = np.concatenate([frame[at].dropna().to_numpy() for frame in table.frames])
-    whole = values.dtype.kind != "f" or (values == np.round(values)).all()
-    return len(pd.unique(values)) / len(table) if whole else 0.0
+def _distinct_fraction(table: Table, index: int) -> float:
+    """Return the number of distinct values in a column divided by the number of rows, or 0 if any is fractional."""
+    if index in table.texts:
+        return len(table.texts[index].values) / len(table)
+    values = np.concatenate([frame[index].dropna().to_numpy() for frame in table.frames])
+    all_integers = values.dtype.kind != "f" or (values == np.round(values)).all()
+    return len(pd.unique(values)) / len(table) if all_integers else 0.0
 
 
-def _recurs(table: Table, at: int) -> bool:
-    different = len(table.texts[at].values)
-    return 1 < different <= max(len(table) // 2, 10)
+def _has_repeated_values(table: Table, index: int) -> bool:
+    distinct = len(table.texts[index].values)
+    return 1 < distinct <= max(len(table) // 2, 10)
 
 
-def _like_classes(values: Array) -> bool:
-    """Whether these are whole numbers, few different ones, and close together."""
-    different = np.unique(values)
-    if (different != np.round(different)).any():
+def _looks_like_classes(values: Array) -> bool:
+    """Return whether `values` look like class labels: a few distinct integers in a narrow range."""
+    distinct = np.unique(values)
+    if (distinct != np.round(distinct)).any():
         return False
-    return 1 < len(different) <= min(_FEW, max(len(values) // 2, 2)) and np.ptp(different) < 2 * len(different)
+    return 1 < len(distinct) <= min(_MAX_CLASSES, max(len(values) // 2, 2)) and np.ptp(distinct) < 2 * len(distinct)
 
 
-def _says_the_same(table: Table, at: int, y: Array) -> bool:
-    """Whether a column is the labels once more, in other words: class 0 beside setosa."""
-    named = bool(table.names) and _spoken((table.names or [])[at]) in _LABELS
-    if not named and not table.is_text(at):
+def _duplicates_labels(table: Table, index: int, y: Array) -> bool:
+    """Return whether a column is a one-to-one recoding of the labels `y`, such as class numbers next to class names."""
+    has_label_name = bool(table.names) and _normalize_column_name((table.names or [])[index]) in _LABELS
+    if not has_label_name and not table.is_text(index):
         return False
-    codes = table.texts[at].codes if at in table.texts else pd.factorize(table.values(at))[0]
+    codes = table.texts[index].codes if index in table.texts else pd.factorize(table.values(index))[0]
     labels = pd.factorize(y)[0]
-    different = len(np.unique(codes))
+    distinct = len(np.unique(codes))
     pairs = len(np.unique(codes.astype(np.int64) * (int(labels.max()) + 1) + labels))
-    return 1 < different == int(labels.max()) + 1 == pairs <= len(y) // 2
+    return 1 < distinct == int(labels.max()) + 1 == pairs <= len(y) // 2
 
 
-def _choices(table: Table) -> str:
+def _describe_choices(table: Table) -> str:
     if table.names:
-        shown: Callable[[int], str] = lambda at: (table.names or [])[at] or f"(column {at + 1})"  # noqa: E731
-        listed = [shown(at) for at in table.columns]
-        if len(listed) > _LISTED:
+        shown: Callable[[int], str] = lambda index: (table.names or [])[index] or f"(column {index + 1})"  # noqa: E731
+        listed = [shown(index) for index in table.columns]
+        if len(listed) > _MAX_LISTED:
             listed = [*listed[:3], "...", *listed[-3:]]
-        return f"its columns are {', '.join(listed)}; none says that there are no labels"
-    return f"a number from 1 to {table.columns[-1] + 1}, first or last; none says that there are no labels"
+        return f"The columns are {', '.join(listed)}. Pass 'none' if there are no labels"
+    return f"Pass a number from 1 to {table.columns[-1] + 1}, 'first' or 'last', or 'none' if there are no labels"
 
 
-def _list(table: Table, columns: list[int]) -> str:
+def _describe_columns(table: Table, columns: list[int]) -> str:
     return " and ".join([", ".join(map(table.called, columns[:-1])), table.called(columns[-1])][len(columns) == 1 :])
 
 
@@ -380,55 +437,66 @@ Opener = Callable[[Path], Table]
 
 
 def extract_with_sidecar(
-    table: Table, labels: str | None, schema: Schema | None, opened: Opener, behavior: Behavior
+    table: Table, labels: str | None, schema: Schema | None, open_table: Opener, behavior: Behavior
 ) -> Content:
-    """Extract features and labels like `content`, but use all columns as features if another file has the labels.
+    """Split a table into features and labels, taking the labels from a separate file if there is one.
 
-    That is the file that `labels` names, or, beside a table without labels of its own, one with a usual name and as
-    many rows.
+    The label file is the one that `labels` names or, if the table has no label column, a neighboring file with a
+    standard name and the same number of rows. Without a label file, this is equivalent to `extract_content`.
     """
-    opened, notes = cache(opened), list[str]()
-    file = _find_sidecar(table, labels, schema, opened, notes) if labels is not None or behavior.find_sidecars else None
-    y = None if file is None else _sidecar_labels(opened(file), table)
+    open_table, notes = cache(open_table), list[str]()
+    file = (
+        _find_sidecar(table, labels, schema, open_table, notes)
+        if labels is not None or behavior.find_sidecars
+        else None
+    )
+    y = None if file is None else _sidecar_labels(open_table(file), table)
     if file is not None and labels is None:
-        use, why = ("used", " as its labels") if y is not None else ("not used", ", which has several columns")
-        notes.append(f"{use} beside {table.path}: {file.name}{why}.")
+        verb, reason = ("Using", "") if y is not None else ("Not using", ", because it has several columns")
+        notes.append(f"{verb} {file.name} as the labels for {table.path}{reason}.")
     elif file is not None and y is None:
-        raise DataError(f"{file} has several columns: leave that of the labels of {table.path} alone.")
+        raise DataError(
+            f"Label file {file} has several columns. Keep only the column with the labels for {table.path}."
+        )
     extracted = content(table, labels if y is None else NO_LABELS, schema)
     return replace(extracted, y=extracted.y if y is None else y, notes=(*extracted.notes, *notes))
 
 
-def _sidecar_labels(other: Table, table: Table) -> Array | None:
-    """The only column of the `other` table, beside one that numbers the rows as in `table`."""
-    numbers, others = numbering(table), numbering(other)
-    if len(other.columns) != len(others) + 1:
+def _sidecar_labels(label_table: Table, table: Table) -> Array | None:
+    """Return the only non-ID column of `label_table`, or None if there is not exactly one.
+
+    Raises `DataError` if both tables have row IDs and these differ.
+    """
+    table_ids, label_ids = numbering(table), numbering(label_table)
+    if len(label_table.columns) != len(label_ids) + 1:
         return None
-    if numbers and others and not np.array_equal(table.values(numbers[0]), other.values(others[0])):
-        raise DataError(f"{other.path} numbers its rows otherwise than {table.path}: bring both into one order.")
-    return other.values(next(at for at in other.columns if at not in others))
+    if table_ids and label_ids and not np.array_equal(table.values(table_ids[0]), label_table.values(label_ids[0])):
+        raise DataError(
+            f"The row IDs in {label_table.path} differ from those in {table.path}. Sort both in the same order."
+        )
+    return label_table.values(next(index for index in label_table.columns if index not in label_ids))
 
 
 def _find_sidecar(
-    table: Table, labels: str | None, schema: Schema | None, opened: Opener, notes: list[str]
+    table: Table, labels: str | None, schema: Schema | None, open_table: Opener, notes: list[str]
 ) -> Path | None:
-    """The file of the labels, if they are in one of their own."""
+    """Return the separate file that contains the labels of `table`, or None if there is none."""
     if labels is not None:
         file = table.path.parent / labels
         return file if file.is_file() and labels not in (table.names or ()) else None
     if (schema is not None and (schema.label_column or schema.width)) or has_labels(table):
         return None
 
-    def header(path: Path) -> Stored:
+    def read_header(path: Path) -> Stored:
         try:
-            return _size(opened(path))
-        except AnabranchError:  # it is none of ours
+            return _shape_placeholder(open_table(path))
+        except AnabranchError:  # The file is not a readable table, so it cannot be the label file.
             return Stored((0,), "objects", 0, lambda: np.empty(0))
 
-    return labels_beside(table.path, _size(table), header, None, notes)
+    return labels_beside(table.path, _shape_placeholder(table), read_header, None, notes)
 
 
-def _size(table: Table) -> Stored:
-    """Its rows and columns, without those that number the rows."""
+def _shape_placeholder(table: Table) -> Stored:
+    """Return a placeholder array with the shape of `table`, excluding its ID columns."""
     width = len(table.columns) - len(numbering(table))
     return Stored((len(table), width), "numbers", 0, lambda: np.empty(0))

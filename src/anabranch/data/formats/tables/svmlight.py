@@ -1,4 +1,4 @@
-"""Sparse tables as LIBSVM and SVMlight write them: `LABEL INDEX:VALUE INDEX:VALUE ...` in each line."""
+"""Reader for the sparse LIBSVM and SVMlight format, whose lines are `LABEL INDEX:VALUE INDEX:VALUE ...`."""
 
 import os
 import re
@@ -17,50 +17,53 @@ _LINE = re.compile(rb"\s*(?:" + _NUMBER + rb"(?:\s+(?:qid:\d+|\d+:" + _NUMBER + 
 
 
 def read_svmlight(path: Path, labels: str | None = None, /) -> Content:
-    """Features, of which those that are not written are 0, and the labels at the beginning of the lines."""
+    """Read an SVMlight file as dense features, with zeros for omitted entries, and one label per line."""
     if labels not in (None, "first", "none"):
-        raise UsageError(f"the labels of {path} begin its lines: leave {flag('labels')} out, or give none.")
-    from sklearn.datasets import load_svmlight_file  # here: it takes its time to import
+        raise UsageError(
+            f"The labels of the SVMlight file {path} are always first in each line. Remove {flag('labels')}, or set it "
+            "to 'none'."
+        )
+    from sklearn.datasets import load_svmlight_file  # scikit-learn is slow to import.
 
     with reading(path):
         try:
             with uncompressed(path) as file:
                 sparse, y = load_svmlight_file(file)
         except ValueError as error:
-            raise DataError(_fault(path, str(error))) from error
+            raise DataError(_describe_parse_error(path, str(error))) from error
         if not sparse.shape[0]:
-            raise DataError(f"{path} has no rows of values: save it again.")
-        sparse.data = _smallest(sparse.data)
+            raise DataError(f"Found no data rows in {path}. Provide a file with at least one row.")
+        sparse.data = _downcast(sparse.data)
         rows, columns = sparse.shape
-        _check_room(path, rows, columns, sparse.dtype.itemsize)
-        return Content(sparse.toarray(), None if labels == "none" else _smallest(y, np.int64))
+        _check_memory(path, rows, columns, sparse.dtype.itemsize)
+        return Content(sparse.toarray(), None if labels == "none" else _downcast(y, np.int64))
 
 
-def _smallest(values: Array, *kinds: Any) -> Array:
-    """The same numbers in the first type that holds them: whole ones, or as they are."""
-    for kind in kinds or (np.uint8, np.int16, np.int32):
-        limits = np.iinfo(kind)
+def _downcast(values: Array, *dtypes: Any) -> Array:
+    """Cast `values` to the first of the integer `dtypes` that represents them exactly, or return them unchanged."""
+    for dtype in dtypes or (np.uint8, np.int16, np.int32):
+        limits = np.iinfo(dtype)
         if (values == np.round(values)).all() and (values >= limits.min).all() and (values <= limits.max).all():
-            return values.astype(kind)
+            return values.astype(dtype)
     return values
 
 
-def _check_room(path: Path, rows: int, columns: int, size: int) -> None:
-    room = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
-    if (needed := rows * columns * size) > room:
+def _check_memory(path: Path, rows: int, columns: int, itemsize: int) -> None:
+    total_memory = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+    if (needed := rows * columns * itemsize) > total_memory:
         raise UsageError(
-            f"there is not enough memory for {path}: its {rows} rows of {columns} features take {needed / 2**30:.0f} "
-            f"GiB with their zeros, and this machine has {room / 2**30:.0f}; choose some of the features."
+            f"Not enough memory for {path}: its {rows} rows of {columns} features need {needed / 2**30:.0f} GiB as a "
+            f"dense array, but this machine has {total_memory / 2**30:.0f} GiB. Use a subset of the features."
         )
 
 
-def _fault(path: Path, reason: str) -> str:
+def _describe_parse_error(path: Path, reason: str) -> str:
     with uncompressed(path) as file:
         for number, line in enumerate(file, 1):
             if not _LINE.fullmatch(line):
                 shown = line.strip().decode("latin-1")
                 return (
-                    f"{path} has '{shown[:40]}{'...' * (len(shown) > 40)}' in line {number}, where LABEL INDEX:VALUE "
-                    "INDEX:VALUE ... belongs: correct that line."
+                    f"Line {number} of {path} is '{shown[:40]}{'...' * (len(shown) > 40)}', but the expected format is "
+                    "LABEL INDEX:VALUE INDEX:VALUE and so on. Correct that line."
                 )
-    return f"{path} is damaged ({reason.rstrip('.')}): save it again."
+    return f"{path} is corrupt ({reason.rstrip('.')}). Save it again."

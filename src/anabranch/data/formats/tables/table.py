@@ -1,4 +1,4 @@
-"""The columns of a table: numbers as they are, and texts, which may be numbers in the dress of some country."""
+"""The in-memory form of a parsed table, with numeric columns and text columns that may hold localized numbers."""
 
 from collections.abc import Callable, Container, Iterable, Sequence
 from dataclasses import dataclass, field
@@ -24,90 +24,103 @@ from anabranch.data.formats.tables.numerals import (
 from anabranch.data.tensors import Array
 from anabranch.errors import DataError, flag
 
-_OF_DATES = f"such as the month or the days since the first, or leave it out by {flag('ignore')}."
-_OF_SEVERAL = "in a column each, as table[column].str.split(expand=True) does in pandas."
-_OF_WORDS = f"as pandas.get_dummies does, leave it out, or name it by {flag('labels')} if it holds the labels."
-_TRUTHS = {"false": 0, "true": 1}
-_SHOWN = 60  # letters of a cell, in a sentence
-_WHOLE: tuple[type[np.integer[Any]], ...] = (np.uint8, np.int16, np.int32)
+_DATE_REMEDY = f"to numbers, such as the month or the days since the first date, or exclude it with {flag('ignore')}."
+_LIST_REMEDY = "into one column per number, for example with table[column].str.split(expand=True) in pandas."
+_TEXT_REMEDY = (
+    f"to numbers (see pandas.get_dummies), remove it, or select it with {flag('labels')} if it contains the labels."
+)
+_BOOLEANS = {"false": 0, "true": 1}
+_MAX_SHOWN_CHARS = 60  # Maximum number of characters of a cell that are quoted in a message.
+_INTEGER_DTYPES: tuple[type[np.integer[Any]], ...] = (np.uint8, np.int16, np.int32)
 
 
 def shrunk(frame: pd.DataFrame, width: int) -> pd.DataFrame:
-    """The first `width` columns, whole numbers in the smallest type that holds them."""
+    """Return the first `width` columns of `frame`, with each integer column cast to the smallest dtype that fits."""
     if not len(frame):
         return frame[range(width)]
-    is_whole = np.array([kind == np.int64 for kind in frame.dtypes.array[:width]])
-    whole, others = np.flatnonzero(is_whole), np.flatnonzero(~is_whole)
+    is_integer = np.array([dtype == np.int64 for dtype in frame.dtypes.array[:width]])
+    integer_columns, others = np.flatnonzero(is_integer), np.flatnonzero(~is_integer)
     parts = [frame[others]] if len(others) else []
-    if len(whole):
-        values = frame[whole].to_numpy()
-        least, most = values.min(axis=0), values.max(axis=0)
-        left = np.ones(len(whole), dtype=bool)
-        for kind in (*_WHOLE, np.int64):
-            fits = left & (least >= np.iinfo(kind).min) & (most <= np.iinfo(kind).max)
+    if len(integer_columns):
+        values = frame[integer_columns].to_numpy()
+        minima, maxima = values.min(axis=0), values.max(axis=0)
+        remaining = np.ones(len(integer_columns), dtype=bool)
+        for dtype in (*_INTEGER_DTYPES, np.int64):
+            fits = remaining & (minima >= np.iinfo(dtype).min) & (maxima <= np.iinfo(dtype).max)
             if fits.any():
-                small = (values if fits.all() else values[:, fits]).astype(kind)
-                parts.append(pd.DataFrame(small, columns=whole[fits], index=frame.index))
-            left &= ~fits
+                small = (values if fits.all() else values[:, fits]).astype(dtype)
+                parts.append(pd.DataFrame(small, columns=integer_columns[fits], index=frame.index))
+            remaining &= ~fits
     return pd.concat(parts, axis=1) if len(parts) > 1 else parts[0]
 
 
 def kinds_of(frame: pd.DataFrame) -> dict[int, np.dtype[Any]]:
-    """The type of each column; a frame that is asked for one after the other takes its time."""
+    """Return the dtypes of all columns at once, which is much faster than querying a DataFrame column by column."""
     return dict(zip(frame.columns.tolist(), frame.dtypes.array, strict=True))
 
 
 @dataclass
 class Texts:
-    """A column of texts: the different ones, the numbers that they are, and which of them each row has."""
+    """A text column of a table, stored as its distinct strings and one code per row.
+
+    Attributes:
+        values: Distinct strings in the column.
+        numbers: Numeric value of each distinct string, or None if it is not a number.
+        codes: Index into `values` for each row.
+    """
 
     values: list[str]
     numbers: list[float | int | None]
     codes: npt.NDArray[np.int64]
 
-    def first(self, wrong: Iterable[bool]) -> tuple[int, int]:
-        """The first row whose text is `wrong`, -1 if there is none, and how many such rows there are."""
-        rows = np.flatnonzero(np.asarray(list(wrong), dtype=bool)[self.codes])
+    def first(self, mask: Iterable[bool]) -> tuple[int, int]:
+        """Return the first row (-1 if none) and the number of rows whose string is flagged in `mask`.
+
+        `mask` has one flag per distinct string.
+        """
+        rows = np.flatnonzero(np.asarray(list(mask), dtype=bool)[self.codes])
         return (int(rows[0]) if rows.size else -1), int(rows.size)
 
     @cached_property
     def missing(self) -> tuple[int, int]:
-        """The first row without a value, and how many there are."""
+        """The index of the first row with a missing value, and the number of such rows."""
         return self.first(is_missing(value) for value in self.values)
 
     @cached_property
     def odd(self) -> tuple[int, int]:
-        """The first row with something else than a number, and how many there are."""
+        """The index of the first row that is neither numeric nor missing, and the number of such rows."""
         pairs = zip(self.values, self.numbers, strict=True)
-        return self.first(each is None and not is_missing(value) for value, each in pairs)
+        return self.first(parsed is None and not is_missing(value) for value, parsed in pairs)
 
     @property
     def words(self) -> bool:
-        """Whether this is a column of words, not one of numbers with a few faults."""
+        """Whether most non-missing values are text, as opposed to a numeric column with a few invalid cells."""
         return 2 * self.odd[1] > len(self.codes) - self.missing[1]
 
     @property
     def one_word(self) -> bool:
-        """Whether all rows have the same, which is no number in a strange dress."""
+        """Whether every row has the same string, and that string contains no digits."""
         return len(self.values) == 1 and not any(sign.isdigit() for sign in self.values[0])
 
     def array(self) -> Array:
-        """The numbers, of which none is missing."""
-        whole = all(isinstance(each, int) and abs(each) < 2**63 for each in self.numbers)
-        return np.asarray(self.numbers, dtype=np.int64 if whole else np.float64)[self.codes]
+        """Convert the column to an int64 or float64 array. Every value must be a number."""
+        all_integers = all(isinstance(value, int) and abs(value) < 2**63 for value in self.numbers)
+        return np.asarray(self.numbers, dtype=np.int64 if all_integers else np.float64)[self.codes]
 
 
 @dataclass
 class Table:
-    """A table as it was parsed.
+    """A parsed table whose columns have not yet been assigned to features or labels.
 
     Attributes:
-        path: its file.
-        frames: the rows, in pieces; the columns are numbered from 0.
-        names: of the columns, None where there are none.
-        place: says where a person finds a row: "line 7".
-        decimal: the decimal sign, if it is known.
-        check_rows: refuses rows that are too short, whose last cells look like gaps.
+        path: File from which the table was read.
+        frames: Chunks of rows, with columns numbered from 0.
+        names: Column names, or None if the table has no header.
+        locate_row: Function that describes the location of a row for messages, such as "line 7".
+        decimal: Decimal mark, if known.
+        check_rows: Function that raises if a row is too short, which would otherwise look like missing values.
+        texts: Columns that pandas did not parse as numbers, by index.
+        columns: Indices of the columns that are not entirely empty.
     """
 
     path: Path
@@ -120,208 +133,218 @@ class Table:
     columns: list[int] = field(init=False)
 
     def __post_init__(self) -> None:
-        self._kinds = list(map(kinds_of, self.frames))
-        every = sorted(self._kinds[0]) if self._kinds else []
-        raw = {at: self._split(at) for at in every if self._kinds[0][at].kind not in "biuf"}
-        decimal = self.decimal or self._decimal(raw)
+        self._dtypes = list(map(kinds_of, self.frames))
+        all_columns = sorted(self._dtypes[0]) if self._dtypes else []
+        raw = {index: self._factorize_raw(index) for index in all_columns if self._dtypes[0][index].kind not in "biuf"}
+        decimal = self.decimal or self._infer_decimal_mark(raw)
         self.texts = {
-            at: Texts(values, [number(value, decimal) for value in values], codes)
-            for at, (values, codes) in raw.items()
-            if any(values)  # a column without any value is there for a separator at the end of lines
+            index: Texts(values, [number(value, decimal) for value in values], codes)
+            for index, (values, codes) in raw.items()
+            if any(values)  # A trailing separator on each line produces an empty column.
         }
-        self.columns = [at for at in every if at not in raw or at in self.texts]
+        self.columns = [index for index in all_columns if index not in raw or index in self.texts]
 
     def __len__(self) -> int:
         return sum(map(len, self.frames))
 
-    def _split(self, at: int) -> tuple[list[str], npt.NDArray[np.int64]]:
-        column = pd.concat([frame[at] for frame in self.frames]).astype(object)
-        codes, found = pd.factorize(column.where(column.notna(), ""))
-        # Blanks, and letters that are put together of two signs, make no other word.
-        same, values = pd.factorize(np.array([normalize("NFC", str(each)).strip() for each in found], dtype=object))
-        return [str(value) for value in values], same[codes]
+    def _factorize_raw(self, index: int) -> tuple[list[str], npt.NDArray[np.int64]]:
+        column = pd.concat([frame[index] for frame in self.frames]).astype(object)
+        codes, distinct = pd.factorize(column.where(column.notna(), ""))
+        # Strings that differ only in surrounding whitespace or Unicode composition are the same value.
+        merged, values = pd.factorize(
+            np.array([normalize("NFC", str(item)).strip() for item in distinct], dtype=object)
+        )
+        return [str(value) for value in values], merged[codes]
 
-    def _decimal(self, raw: dict[int, tuple[list[str], npt.NDArray[np.int64]]]) -> str:
-        """The sign that this table's numbers must have."""
-        if any(kind.kind == "f" for kinds in self._kinds for kind in kinds.values()):
+    def _infer_decimal_mark(self, raw: dict[int, tuple[list[str], npt.NDArray[np.int64]]]) -> str:
+        """Infer the decimal mark of the table, raising `DataError` if a value such as "1,234" remains ambiguous."""
+        if any(kind.kind == "f" for kinds in self._dtypes for kind in kinds.values()):
             return "."
-        signs = decimal_signs(value for values, _ in raw.values() for value in values)
-        for at, (values, codes) in raw.items():
+        marks = decimal_signs(value for values, _ in raw.values() for value in values)
+        for index, (values, codes) in raw.items():
             for code, value in enumerate(values):
-                if not signs and "," in value and number(value, ".") != number(value, ","):
+                if not marks and "," in value and number(value, ".") != number(value, ","):
                     row = int(np.argmax(codes == code))
                     raise DataError(
-                        f"{self.path} has '{value}' in {self.place(row)}, {self.called(at)}, which may be "
-                        f"{number(value, '.')} or {number(value, ',')}: write it as one of these in the file."
+                        f"The value '{value}' in {self.place(row)}, {self.called(index)} of {self.path} is ambiguous. "
+                        f"Write it as either {number(value, '.')} or {number(value, ',')}."
                     )
-        return "," if signs == {","} else "."
+        return "," if marks == {","} else "."
 
-    def called(self, at: int) -> str:
-        """A column as a sentence names it."""
-        return f"column '{self.names[at]}'" if self.names and self.names[at] else f"column {at + 1}"
+    def called(self, index: int) -> str:
+        """Describe a column for messages, as "column 'age'" or, if it has no name, "column 3"."""
+        return f"column '{self.names[index]}'" if self.names and self.names[index] else f"column {index + 1}"
 
-    def is_text(self, at: int) -> bool:
-        """Whether a column holds words."""
-        return at in self.texts and self.texts[at].words
+    def is_text(self, index: int) -> bool:
+        """Return whether a column contains mostly non-numeric text."""
+        return index in self.texts and self.texts[index].words
 
-    def values(self, at: int) -> Array:
-        """A column as it is, for labels: numbers, or texts."""
-        texts = self.texts.get(at)
+    def values(self, index: int) -> Array:
+        """Return one column as an array of numbers or strings, for use as labels. Missing values raise `DataError`."""
+        texts = self.texts.get(index)
         if texts is None:
-            array = np.concatenate([frame[at].to_numpy() for frame in self.frames])
-            self._check_finite(array[:, None], [at], 0)
+            array = np.concatenate([frame[index].to_numpy() for frame in self.frames])
+            self._check_finite(array[:, None], [index], 0)
             if array.dtype.kind == "b":
                 return array.astype(np.str_)
             wide = {"f": np.float64, "i": np.int64, "u": np.uint64 if array.dtype == np.uint64 else np.int64}
             return array.astype(wide[array.dtype.kind])
         if texts.odd[1] == 0:
-            self.check_texts([at])
+            self.check_texts([index])
             return texts.array()
         row, count = texts.first(value.lower() in NO_CLASS for value in texts.values)
         if count:
-            raise self._missing(at, row, count)
+            raise self._missing_value_error(index, row, count)
         return np.asarray(texts.values, dtype=np.str_)[texts.codes]
 
     def features(self, columns: list[int]) -> Array:
-        """Columns of numbers as one array [rows, columns] of the smallest type; the table is empty afterwards."""
+        """Return numeric columns as one array [rows, columns] of the smallest dtype that fits, emptying the table."""
         self.check_texts(columns)
-        written = {at: self.texts[at].array() for at in columns if at in self.texts}
-        native = {at: to for to, at in enumerate(columns) if at not in written}
-        kinds = {array.dtype for array in written.values()}
-        kinds |= {kind for kinds in self._kinds for at, kind in kinds.items() if at in native}
+        from_text = {index: self.texts[index].array() for index in columns if index in self.texts}
+        native = {index: position for position, index in enumerate(columns) if index not in from_text}
+        kinds = {array.dtype for array in from_text.values()}
+        kinds |= {kind for kinds in self._dtypes for index, kind in kinds.items() if index in native}
         dtype = np.result_type(*(np.uint8 if kind.kind == "b" else kind for kind in kinds))
         result = np.empty((len(self), len(columns)), dtype)
-        for to, at in enumerate(columns):
-            if at in written:
-                result[:, to] = written[at]
+        for position, index in enumerate(columns):
+            if index in from_text:
+                result[:, position] = from_text[index]
         begin = 0
-        while self.frames:  # one by one, so that they are not all there twice
-            frame, kinds_here = self.frames.pop(0), self._kinds.pop(0)
+        while self.frames:  # Release each chunk after copying it, so that the data is never in memory twice.
+            frame, frame_dtypes = self.frames.pop(0), self._dtypes.pop(0)
             part = result[begin : begin + len(frame)]
-            for kind in set(kinds_here.values()):  # pandas makes objects of numbers and truth values together
-                same = [at for at in native if kinds_here[at] == kind]
-                part[:, [native[at] for at in same]] = frame[same].to_numpy()
+            for kind in set(frame_dtypes.values()):  # pandas would convert mixed numbers and booleans to objects.
+                same = [index for index in native if frame_dtypes[index] == kind]
+                part[:, [native[index] for index in same]] = frame[same].to_numpy()
             self._check_finite(part, columns, begin)
             begin += len(frame)
-        return _smallest(result) if written else result
+        return _downcast(result) if from_text else result
 
     def has_gaps(self, columns: list[int]) -> bool:
-        """Whether a value is missing in one of them."""
+        """Return whether any of the columns has a missing value."""
         wanted = set(columns)
-        if not wanted <= set(self.columns) or any(self.texts[at].missing[1] for at in wanted & self.texts.keys()):
+        if not wanted <= set(self.columns) or any(self.texts[index].missing[1] for index in wanted & self.texts.keys()):
             return True
-        floats = [at for at in columns if any(kinds[at].kind == "f" for kinds in self._kinds)]
+        floats = [index for index in columns if any(kinds[index].kind == "f" for kinds in self._dtypes)]
         return bool(floats) and any(np.isnan(frame[floats].to_numpy()).any() for frame in self.frames)
 
-    def has_categories(self, at: int) -> bool:
-        """Whether a column holds words that are no dates, measures or lists of numbers."""
-        if not self.is_text(at):
+    def has_categories(self, index: int) -> bool:
+        """Return whether a column is categorical: text other than dates, numbers with units or lists of numbers."""
+        if not self.is_text(index):
             return False
-        texts = self.texts[at]
-        odd = [
+        texts = self.texts[index]
+        non_numeric = [
             value for value, n in zip(texts.values, texts.numbers, strict=True) if n is None and not is_missing(value)
         ]
-        return not all(is_date(value) or is_measure(value) or all(map(is_number, value.split())) for value in odd)
+        return not all(
+            is_date(value) or is_measure(value) or all(map(is_number, value.split())) for value in non_numeric
+        )
 
-    def written(self, at: int) -> tuple[list[str], npt.NDArray[np.int64]]:
-        """The different texts of any column, all gaps being "", and which of them each row has."""
-        values, codes = (self.texts[at].values, self.texts[at].codes) if at in self.texts else self._split(at)
-        values = [value if at in self.texts else value.removesuffix(".0") for value in values]
-        same, distinct = pd.factorize(
+    def written(self, index: int) -> tuple[list[str], npt.NDArray[np.int64]]:
+        """Return the distinct values of a column as strings, with "" for missing values, and the code of each row."""
+        values, codes = (
+            (self.texts[index].values, self.texts[index].codes) if index in self.texts else self._factorize_raw(index)
+        )
+        values = [value if index in self.texts else value.removesuffix(".0") for value in values]
+        merged, distinct = pd.factorize(
             np.array(["" if value.lower() in NO_CLASS else value for value in values], object)
         )
-        return distinct.tolist(), same[codes]
+        return distinct.tolist(), merged[codes]
 
-    def coded(self, columns: list[int], of_words: Container[int]) -> tuple[Array, Words]:
-        """Columns as one array in which gaps are NaN, and those `of_words` have the numbers of their words; and these.
+    def coded(self, columns: list[int], categorical: Container[int]) -> tuple[Array, Words]:
+        """Return columns as one float array, with NaN for missing values and codes for the `categorical` columns.
 
-        Raises:
-            DataError: another one holds text or an infinite value, or a row is too short.
+        The second result maps the position of each categorical column to its category names. Raises `DataError` if
+        another column contains text or an infinite value, or if a row is too short.
         """
         if self.has_gaps(self.columns[-1:]):
             self.check_rows()
-        x, words = np.full((len(self), len(columns)), np.nan), dict[int, list[str]]()
-        for to, at in enumerate(columns):
-            if at in of_words:
-                words[to], x[:, to] = self.written(at)
-            elif texts := self.texts.get(at):
-                truths = [_TRUTHS.get(value.lower()) for value in texts.values]
-                logical = all(n is not None or is_missing(value) for value, n in zip(texts.values, truths, strict=True))
-                if texts.odd[1] and not logical:
-                    self.check_texts([at])
-                x[:, to] = np.array(truths if logical else texts.numbers, np.float64)[texts.codes]
-            elif at in self.columns:
-                x[:, to] = np.concatenate([frame[at].to_numpy() for frame in self.frames])
+        x, categories = np.full((len(self), len(columns)), np.nan), dict[int, list[str]]()
+        for position, index in enumerate(columns):
+            if index in categorical:
+                categories[position], x[:, position] = self.written(index)
+            elif texts := self.texts.get(index):
+                booleans = [_BOOLEANS.get(value.lower()) for value in texts.values]
+                is_boolean = all(
+                    n is not None or is_missing(value) for value, n in zip(texts.values, booleans, strict=True)
+                )
+                if texts.odd[1] and not is_boolean:
+                    self.check_texts([index])
+                x[:, position] = np.array(booleans if is_boolean else texts.numbers, np.float64)[texts.codes]
+            elif index in self.columns:
+                x[:, position] = np.concatenate([frame[index].to_numpy() for frame in self.frames])
         self._check_finite(np.where(np.isnan(x), 0, x), columns, 0)
-        return x, words
+        return x, categories
 
     def _check_finite(self, part: Array, columns: list[int], begin: int) -> None:
         if part.dtype.kind == "f" and not (finite := np.isfinite(part)).all():
-            row, to = np.argwhere(~finite)[0]
-            if np.isnan(part[row, to]):
-                raise self._missing(columns[to], begin + int(row), int(np.isnan(part).sum()))
+            row, position = np.argwhere(~finite)[0]
+            if np.isnan(part[row, position]):
+                raise self._missing_value_error(columns[position], begin + int(row), int(np.isnan(part).sum()))
             raise DataError(
-                f"{self.path} has an infinite value in {self.place(begin + int(row))}, {self.called(columns[to])}: "
-                "correct it, or leave that row out."
+                f"Found an infinite value in {self.place(begin + int(row))}, {self.called(columns[position])} of "
+                f"{self.path}. Correct it or remove that row."
             )
 
     def check_texts(self, columns: list[int]) -> None:
-        """Say what is wrong with columns that hold texts instead of numbers."""
-        found = [at for at in columns if at in self.texts]
-        for at in found:
-            texts = self.texts[at]
+        """Raise `DataError` if any of the columns contains non-numeric text or missing values."""
+        text_columns = [index for index in columns if index in self.texts]
+        for index in text_columns:
+            texts = self.texts[index]
             row, count = texts.odd
             value = texts.values[texts.codes[row]]
             if texts.words and not is_measure(value) and not is_number(value):
                 several = len(parts := value.split()) > 1 and all(map(is_number, parts))
-                remedy = _OF_SEVERAL if several else _OF_DATES if is_date(value) else _OF_WORDS
-                shown = value if len(value) <= _SHOWN else f"{value[:_SHOWN]}…"
+                remedy = _LIST_REMEDY if several else _DATE_REMEDY if is_date(value) else _TEXT_REMEDY
+                shown = value if len(value) <= _MAX_SHOWN_CHARS else f"{value[:_MAX_SHOWN_CHARS]}…"
                 raise DataError(
-                    f"{self.path} has {'several numbers in each cell of' if several else 'text in'} {self.called(at)} "
-                    f"('{shown}' in {self.place(row)}): {'put them' if several else 'make numbers of it,'} {remedy}"
+                    f"Found {'several numbers per cell' if several else 'text'} in {self.called(index)} of {self.path} "
+                    f"('{shown}' in {self.place(row)}). {'Split it' if several else 'Convert the column'} {remedy}"
                 )
             if count:
                 raise DataError(
-                    f"{self.path} has '{value}' in {self.place(row)}, {self.called(at)}, where a number belongs: "
-                    f"{_remedy(value)}."
+                    f"Expected a number in {self.place(row)}, {self.called(index)} of {self.path}, but found "
+                    f"'{value}'. {_remedy(value)}."
                 )
-        lacking = [at for at in found if self.texts[at].missing[1]]
-        if lacking:
-            raise self._missing(
-                lacking[0], self.texts[lacking[0]].missing[0], sum(self.texts[at].missing[1] for at in lacking)
+        incomplete = [index for index in text_columns if self.texts[index].missing[1]]
+        if incomplete:
+            raise self._missing_value_error(
+                incomplete[0],
+                self.texts[incomplete[0]].missing[0],
+                sum(self.texts[index].missing[1] for index in incomplete),
             )
 
-    def _missing(self, at: int, row: int, count: int) -> DataError:
-        value = self.texts[at].values[self.texts[at].codes[row]] if at in self.texts else ""
+    def _missing_value_error(self, index: int, row: int, count: int) -> DataError:
+        value = self.texts[index].values[self.texts[index].codes[row]] if index in self.texts else ""
         shown = f" ('{value}')" if value else ""
-        more = f", and {count - 1} more such cell{'s' * (count > 2)}" if count > 1 else ""
+        more = f", and {count - 1} more elsewhere" if count > 1 else ""
         return DataError(
-            f"{self.path} has no value{shown} in {self.place(row)}, {self.called(at)}{more}: fill it in, or leave such "
-            "rows out."
+            f"Found a missing value{shown} in {self.place(row)}, {self.called(index)} of {self.path}{more}. "
+            "Fill in the missing values or remove those rows."
         )
 
 
 def of_frame(frame: pd.DataFrame) -> Table:
-    """A table that a program has; its index is no column."""
+    """Convert a pandas DataFrame to a `Table`, ignoring its index."""
     names = None if isinstance(frame.columns, pd.RangeIndex) else tuple(map(str, frame.columns))
     columns = {
-        at: column.to_numpy(None if isinstance(column.dtype, np.dtype) and column.dtype.kind in "biuf" else object)
-        for at, (_, column) in enumerate(frame.items())
+        index: column.to_numpy(None if isinstance(column.dtype, np.dtype) and column.dtype.kind in "biuf" else object)
+        for index, (_, column) in enumerate(frame.items())
     }
     return Table(Path("the table"), [pd.DataFrame(columns)], names, "row {}".format, ".")
 
 
 def _remedy(value: str) -> str:
     if is_measure(value):
-        return "leave out the unit, in the whole column"
+        return "Remove the unit from every value in the column"
     if is_number(value):
-        return "use one decimal sign in the whole table"
-    return "correct it, or leave that row out"
+        return "Use the same decimal mark throughout the table"
+    return "Correct it or remove that row"
 
 
-def _smallest(array: Array) -> Array:
+def _downcast(array: Array) -> Array:
     if array.dtype.kind != "i" or not array.size:
         return array
-    least, most = array.min(), array.max()
-    fitting = (kind for kind in _WHOLE if np.iinfo(kind).min <= least and most <= np.iinfo(kind).max)
+    minimum, maximum = array.min(), array.max()
+    fitting = (kind for kind in _INTEGER_DTYPES if np.iinfo(kind).min <= minimum and maximum <= np.iinfo(kind).max)
     return array.astype(next(fitting, np.int64))
