@@ -1,1 +1,1 @@
-"""Pages about runs, made from their records alone: no network, no torch, no data."""
+"""HTML reports, built from the files of a run directory alone, without a network, torch or the dataset."""

@@ -1,8 +1,8 @@
-"""The plotly renderer: turns a `ChartSpec` into plotly's JSON and a table of the same numbers.
+"""Conversion of a `ChartSpec` to a plotly figure and a table of the same data.
 
-The JSON is written as plain dictionaries, which is fast and deterministic (docs/decisions.md); the tests have plotly
-validate it. Colours are assigned for a whole page (`page.py`). Each series also has its own dash, marker or pattern, so
-that colour is never the only cue.
+Figures are plain dictionaries, which is fast and deterministic (docs/decisions.md). The tests validate them with
+plotly. Colors are assigned once per report (`page.py`). Each series also has a distinct dash, marker or pattern, so
+that color is never the only cue.
 """
 
 import copy
@@ -21,20 +21,25 @@ PATTERNS = ("", "/", ".", "x", "-", "\\", "|", "+")
 FONT = "system-ui, -apple-system, 'Segoe UI', Roboto, 'Helvetica Neue', Arial, sans-serif"
 
 HEIGHT = 360  # pixels
-MANY_MARKS = 60  # with more points than this, markers would hide the line
-LEGEND_LETTERS, NAME_LETTERS = 38, 20  # characters per line on a phone: in a legend, and beside a bar
-FEW_BARS = 12  # up to this many bars are labelled with their values
+MAX_MARKERS = 60  # With more points than this, markers would hide the line.
+LEGEND_WIDTH, BAR_LABEL_WIDTH = 38, 20  # Characters per line that fit on a phone, in a legend and in a bar label.
+MAX_LABELED_BARS = 12  # Charts with more bars than this omit the value labels.
 
 
 def template(
-    ink: str, faint: str, grid: str, ground: str, colours: tuple[str, ...], heat: tuple[str, str, str, str]
+    text_color: str,
+    muted_color: str,
+    grid_color: str,
+    background: str,
+    palette: tuple[str, ...],
+    heat: tuple[str, str, str, str],
 ) -> dict[str, Any]:
-    """Build the plotly template of a theme. `heat` has three colours for a heat map's scale, then its diagonal's."""
+    """Build the plotly template of a theme. `heat` holds three colors of the heat map scale and the diagonal color."""
     axis = {
-        "gridcolor": grid,
-        "linecolor": faint,
-        "zerolinecolor": grid,
-        "tickcolor": faint,
+        "gridcolor": grid_color,
+        "linecolor": muted_color,
+        "zerolinecolor": grid_color,
+        "tickcolor": muted_color,
         "ticks": "outside",
         "ticklen": 4,
         "showline": True,
@@ -47,24 +52,28 @@ def template(
         "layout": {
             "paper_bgcolor": "rgba(0,0,0,0)",
             "plot_bgcolor": "rgba(0,0,0,0)",
-            "font": {"family": FONT, "size": 13, "color": ink},
-            "colorway": list(colours),
+            "font": {"family": FONT, "size": 13, "color": text_color},
+            "colorway": list(palette),
             "xaxis": axis | {"showgrid": False},
             "yaxis": axis,
-            "hoverlabel": {"bgcolor": ground, "bordercolor": faint, "font": {"family": FONT, "color": ink}},
+            "hoverlabel": {
+                "bgcolor": background,
+                "bordercolor": muted_color,
+                "font": {"family": FONT, "color": text_color},
+            },
             "legend": {"bgcolor": "rgba(0,0,0,0)"},
-            "modebar": {"bgcolor": "rgba(0,0,0,0)", "color": faint, "activecolor": ink},
+            "modebar": {"bgcolor": "rgba(0,0,0,0)", "color": muted_color, "activecolor": text_color},
         },
         "data": {
             "heatmap": [
                 {"colorscale": scale},
                 {"colorscale": [[0.0, heat[3]], [1.0, heat[3]]]},
-            ],  # first and second map
+            ],  # The first entry colors the errors of a confusion matrix, and the second its diagonal.
             "bar": [
                 {
-                    "insidetextfont": {"color": ground},
+                    "insidetextfont": {"color": background},
                     "marker": {
-                        "line": {"color": ground, "width": 1},
+                        "line": {"color": background, "width": 1},
                         "pattern": pattern,
                     },
                 }
@@ -80,32 +89,40 @@ THEMES = {
 
 
 def render_chart(spec: ChartSpec) -> Chart:
-    """Build the plotly figure and the table of a chart. The title is capitalized, since it becomes a heading."""
+    """Build the plotly figure and the data table of a chart. The title is capitalized, since it becomes a heading."""
     figure = _line_figure(spec) if spec.kind == "lines" else _bar_figure(spec)
     title = spec.title[:1].upper() + spec.title[1:]
     return Chart(spec.name, title, spec.note, figure, _data_table(title, spec))
 
 
 def lines(name: str, title: str, note: str, series: Sequence[Series], x: Axis, y: Axis) -> Chart:
-    """Render a line chart that appears only in reports."""
+    """Build a line chart from its series and axes."""
     return render_chart(ChartSpec(series, x, y, name=name, title=title, note=note))
 
 
 def named_bars(name: str, title: str, note: str, series: Sequence[Series], x: Axis, y: Axis) -> Chart:
-    """Render a chart of horizontal bars, which leave room for long category names on a phone.
+    """Build a horizontal bar chart, which leaves room for long category names on a phone.
 
-    The bars of a single neutral series take the colours of their categories. Several series are stacked.
+    Several series are stacked. If there is a single neutral series, each bar takes the color of its category.
     """
     chart = render_chart(ChartSpec(series, x, y, "stacked bars" if len(series) > 1 else "bars", name, title, note))
-    shape, names = chart.figure["layout"], [format_value(category) for category in series[0].x]
+    figure_layout, names = chart.figure["layout"], [format_value(category) for category in series[0].x]
     for trace in chart.figure["data"]:
         trace |= {"x": trace["y"], "y": trace["x"], "orientation": "h"}
         if len(series) == 1 and series[0].neutral:
             trace |= {"meta": names, "textposition": "auto", "insidetextanchor": "end"}
-    texts = [_wrapped(one, NAME_LETTERS) for one in names]
-    ticks = {"tickvals": [plain(one) for one in names], "ticktext": texts, "autorange": "reversed", "showgrid": False}
-    shape["xaxis"], shape["yaxis"] = shape["yaxis"] | {"showgrid": True}, shape["xaxis"] | ticks
-    shape["height"] = 110 + len(names) * (32 + 14 * max(text.count("<br>") for text in texts))
+    texts = [_wrap_text(category_name, BAR_LABEL_WIDTH) for category_name in names]
+    ticks = {
+        "tickvals": [plain(category_name) for category_name in names],
+        "ticktext": texts,
+        "autorange": "reversed",
+        "showgrid": False,
+    }
+    figure_layout["xaxis"], figure_layout["yaxis"] = (
+        figure_layout["yaxis"] | {"showgrid": True},
+        figure_layout["xaxis"] | ticks,
+    )
+    figure_layout["height"] = 110 + len(names) * (32 + 14 * max(text.count("<br>") for text in texts))
     return chart
 
 
@@ -114,41 +131,43 @@ def _line_figure(spec: ChartSpec) -> Figure:
     for index, series in enumerate(spec.series):
         style = sum(earlier.reference == series.reference for earlier in spec.series[:index])
         traces.append(_line_trace(series, style, several=len(spec.series) > 1))
-    shape = layout(spec.x, spec.y)
+    figure_layout = layout(spec.x, spec.y)
     for key, axis in (("x", spec.x), ("y", spec.y)):
         if axis.log and not axis.ticks:
-            shape[f"{key}axis"] |= _log_ticks([value for trace in traces for value in trace[key]])
-    return {"data": traces, "layout": shape}
+            figure_layout[f"{key}axis"] |= _log_ticks([value for trace in traces for value in trace[key]])
+    return {"data": traces, "layout": figure_layout}
 
 
 def _bar_figure(spec: ChartSpec) -> Figure:
     stacked = spec.kind == "stacked bars"
-    labelled = stacked or sum(len(series.y) for series in spec.series) <= FEW_BARS
-    traces = [_bar_trace(series, style, stacked=stacked, labelled=labelled) for style, series in enumerate(spec.series)]
-    shape = layout(spec.x, spec.y)
-    shape |= {"barmode": "stack" if stacked else "group", "bargap": 0.25, "hovermode": "closest"}
-    shape["uniformtext"] = {"minsize": 10, "mode": "hide"}
-    shape["xaxis"] |= {"type": "category"}
-    return {"data": traces, "layout": shape}
+    show_values = stacked or sum(len(series.y) for series in spec.series) <= MAX_LABELED_BARS
+    traces = [
+        _bar_trace(series, style, stacked=stacked, show_values=show_values) for style, series in enumerate(spec.series)
+    ]
+    figure_layout = layout(spec.x, spec.y)
+    figure_layout |= {"barmode": "stack" if stacked else "group", "bargap": 0.25, "hovermode": "closest"}
+    figure_layout["uniformtext"] = {"minsize": 10, "mode": "hide"}
+    figure_layout["xaxis"] |= {"type": "category"}
+    return {"data": traces, "layout": figure_layout}
 
 
-def apply_page_styles(figure: Figure, meanings: dict[str, int]) -> Figure:
-    """Copy the figure, giving each series the dash, marker and pattern that it has throughout its page."""
+def apply_page_styles(figure: Figure, color_indices: dict[str, int]) -> Figure:
+    """Return a copy of `figure` in which each series has the same dash, marker and pattern as in the other charts."""
     styled = copy.deepcopy(figure)
     for trace in styled["data"]:
         if not isinstance(name := trace.get("meta"), str) or not name:
             continue
-        number = [*meanings].index(name)
+        index = [*color_indices].index(name)
         if trace["type"] == "bar":
-            trace["marker"]["pattern"]["shape"] = PATTERNS[number % len(PATTERNS)]
+            trace["marker"]["pattern"]["shape"] = PATTERNS[index % len(PATTERNS)]
         else:
-            trace["line"]["dash"] = DASHES[number % len(DASHES)]
-            trace.setdefault("marker", {})["symbol"] = MARKS[number % len(MARKS)]
+            trace["line"]["dash"] = DASHES[index % len(DASHES)]
+            trace.setdefault("marker", {})["symbol"] = MARKS[index % len(MARKS)]
     return styled
 
 
 def layout(x: Axis, y: Axis) -> dict[str, Any]:
-    """Build the plotly layout of a chart with these axes."""
+    """Build the plotly layout of a chart with the axes `x` and `y`."""
     return {
         "height": HEIGHT,
         "margin": {"l": 8, "r": 12, "t": 8, "b": 8},
@@ -168,35 +187,38 @@ def layout(x: Axis, y: Axis) -> dict[str, Any]:
 
 
 def _data_table(caption: str, spec: ChartSpec) -> Table:
-    """Tabulate the values: a row per position if all series share their positions, otherwise a row per value."""
+    """Build a chart's data table: one row per x value if all series share their x values, else one row per point."""
     series, x, y = spec.series, spec.x, spec.y
-    with_spread = any(any(one.spread) for one in series)
-    if all(list(one.x) == list(series[0].x) for one in series) and not with_spread:
-        heads = (x.title, *(f"{one.name}, {y.title}" if len(series) > 1 else y.title for one in series))
+    with_spread = any(any(curve.spread) for curve in series)
+    if all(list(curve.x) == list(series[0].x) for curve in series) and not with_spread:
+        headers = (x.title, *(f"{curve.name}, {y.title}" if len(series) > 1 else y.title for curve in series))
         rows = [
-            (format_value(place), *(format_value(one.y[n]) + y.suffix * (one.y[n] is not None) for one in series))
-            for n, place in enumerate(series[0].x if series else ())
+            (
+                format_value(x_value),
+                *(format_value(curve.y[n]) + y.suffix * (curve.y[n] is not None) for curve in series),
+            )
+            for n, x_value in enumerate(series[0].x if series else ())
         ]
-        return Table(caption, heads, tuple(rows))
+        return Table(caption, headers, tuple(rows))
     value_rows = []
-    for one in series:
-        spreads = one.spread or [0.0] * len(one.y)
-        for place, value, spread in zip(one.x, one.y, spreads, strict=True):
+    for curve in series:
+        spreads = curve.spread or [0.0] * len(curve.y)
+        for x_value, value, spread in zip(curve.x, curve.y, spreads, strict=True):
             value_rows.append(
                 (
-                    one.name,
-                    format_value(place),
+                    curve.name,
+                    format_value(x_value),
                     format_value(value),
                     *((f"± {format_value(spread)}",) if with_spread else ()),
                 )
             )
-    heads = ("series", x.title, y.title, *(("spread",) if with_spread else ()))
-    return Table(caption, heads, tuple(value_rows))
+    headers = ("series", x.title, y.title, *(("spread",) if with_spread else ()))
+    return Table(caption, headers, tuple(value_rows))
 
 
 def rounded(values: Sequence[float | str | None]) -> list[float | str | None]:
     """Round floats to six digits and escape strings. Infinity and NaN become None, because JSON has neither."""
-    return [_rounded(x) if isinstance(x, float) else plain(x) if isinstance(x, str) else x for x in values]
+    return [_round_float(x) if isinstance(x, float) else plain(x) if isinstance(x, str) else x for x in values]
 
 
 def plain(text: str) -> str:
@@ -205,30 +227,30 @@ def plain(text: str) -> str:
 
 
 def _log_ticks(values: Sequence[float | None]) -> dict[str, Any]:
-    """Place ticks at 1, 2 and 5, or at powers of ten, because plotly's ticks at every digit overlap."""
-    known = [value for value in values if value and value > 0] or [1.0]
-    span = max(known) / min(known)
-    if span < 5:
+    """Return log-axis tick settings (1, 2, 5 or powers of ten), because plotly's default ticks overlap."""
+    positive_values = [value for value in values if value and value > 0] or [1.0]
+    ratio = max(positive_values) / min(positive_values)
+    if ratio < 5:
         return {"nticks": 5, "tickformat": ",~g"}
-    return {"dtick": "D2" if span < 100 else math.ceil(math.log10(span) / 5), "tickformat": ",~g"}
+    return {"dtick": "D2" if ratio < 100 else math.ceil(math.log10(ratio) / 5), "tickformat": ",~g"}
 
 
-def _wrapped(text: str, letters: int) -> str:
-    return "<br>".join(map(plain, textwrap.wrap(visible(text), letters)))
+def _wrap_text(text: str, width: int) -> str:
+    return "<br>".join(map(plain, textwrap.wrap(visible(text), width)))
 
 
-def _rounded(value: float) -> float | None:
+def _round_float(value: float) -> float | None:
     return float(f"{value:.6g}") if math.isfinite(value) else None
 
 
 def _line_trace(series: Series, style: int, *, several: bool) -> Figure:
-    marked = series.markers and len(series.y) <= MANY_MARKS
+    marked = series.markers and len(series.y) <= MAX_MARKERS
     mark = MARKS[style % len(MARKS)] + ("-open" if series.reference else "")
     line = {"width": 1.5 if series.reference else 2.2, "dash": DASHES[(style + series.reference) % len(DASHES)]}
     trace: Figure = {
         "type": "scatter",
         "mode": "lines+markers" if marked else "lines",
-        "name": _wrapped(series.name, LEGEND_LETTERS),
+        "name": _wrap_text(series.name, LEGEND_WIDTH),
         "x": rounded(series.x),
         "y": rounded(series.y),
         "line": line,
@@ -246,15 +268,15 @@ def _line_trace(series: Series, style: int, *, several: bool) -> Figure:
     return trace
 
 
-def _bar_trace(series: Series, style: int, *, stacked: bool, labelled: bool) -> Figure:
+def _bar_trace(series: Series, style: int, *, stacked: bool, show_values: bool) -> Figure:
     return {
         "type": "bar",
         "meta": "" if series.neutral else series.name,
         "showlegend": not series.neutral,
-        "name": _wrapped(series.name, LEGEND_LETTERS),
-        "x": [plain(format_value(place)) for place in series.x],
+        "name": _wrap_text(series.name, LEGEND_WIDTH),
+        "x": [plain(format_value(category)) for category in series.x],
         "y": rounded(series.y),
-        "text": [format_value(value) for value in series.y] if labelled else [],
+        "text": [format_value(value) for value in series.y] if show_values else [],
         "textposition": "inside" if stacked else "outside",
         "textangle": 0,
         "insidetextanchor": "middle",

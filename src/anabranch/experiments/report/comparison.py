@@ -1,4 +1,4 @@
-"""The page of a comparison: strategies on equal terms, as `anabranch compare` has ranked them."""
+"""The HTML report of `anabranch compare`, which ranks strategies under the same conditions."""
 
 from collections.abc import Sequence
 from pathlib import Path
@@ -14,63 +14,82 @@ from anabranch.training.run_directory import read_json
 from anabranch.utils.charts import Axis, ChartSpec, Series, thin_log_ticks
 from anabranch.utils.formatting import counted
 
-FASTER = "times as fast"
+SPEED_UP = "speed-up"
+
+LEGACY_HEADERS = {
+    "times as fast": SPEED_UP,
+    "place": "rank",
+    "% wrong": "% error",
+    "MB a worker sent": "MB sent per worker",
+}
+"""Current wording of phrases in the table headers that earlier versions stored in `comparison.json`."""
+
+SETTING_LABELS = {
+    "contenders": "candidates",
+    "world": "backend",
+    "place": "backend options",
+    "rate": "learning rate",
+    "budget": "learning rate trials",
+    "validation": "validation fraction",
+    "finetuning": "fine-tuning epochs",
+}
+"""Display labels for the keys under "terms" in `comparison.json`."""
 
 
 def is_comparison(folder: Path) -> bool:
-    """Whether there is a finished comparison in `folder`."""
+    """Return whether `folder` contains a finished comparison."""
     return (folder / "comparison.json").is_file()
 
 
 def comparison_page(folder: Path) -> Page:
-    """The page of the comparison in `folder`."""
+    """Build the report of the comparison in `folder`."""
     comparison: Json = read_json(folder / "comparison.json")
     measure = measure_of(comparison["terms"].get("finetuning"))
     environment = folder / "environment.json"
     curves = [render_chart(spec) for spec in curve_charts(comparison, measure) if spec.series]
     sections = [
         Section("ranking", "Ranking", (), (*map(sheet, comparison["tables"]), *times_as_fast(comparison["tables"][0]))),
-        Section("curves", "How they learnt", (), tuple(curves)),
+        Section("curves", "Learning curves", (), tuple(curves)),
         rates_section(comparison["trials"], measure),
-        Section("notes", "What to know", tuple(comparison["notes"])),
+        Section("notes", "Notes", tuple(comparison["notes"])),
         setup_section(comparison["terms"], read_json(environment) if environment.is_file() else None),
     ]
-    verdict = comparison["verdict"].rstrip(".")
-    filled = tuple(section for section in sections if section.text or section.parts)
-    title = f"{verdict} · {folder.resolve().name}"
-    return Page("Comparison", title, verdict, f"{comparison['heading']}.", tiles(comparison, measure), filled)
+    headline = comparison["verdict"].rstrip(".")
+    non_empty = tuple(section for section in sections if section.text or section.parts)
+    title = f"{headline} · {folder.resolve().name}"
+    return Page("Comparison", title, headline, f"{comparison['heading']}.", tiles(comparison, measure), non_empty)
 
 
 def tiles(comparison: Json, measure: Measure) -> tuple[Tile, ...]:
-    """The key figures."""
-    first = [place["name"] for place in comparison["ranking"] if place["place"] == comparison["ranking"][0]["place"]]
-    runs = sum(len(result["runs"]) for result in comparison["results"].values())
+    """Build the summary tiles: best candidates, target, and the numbers of candidates and runs."""
+    winners = [entry["name"] for entry in comparison["ranking"] if entry["place"] == comparison["ranking"][0]["place"]]
+    n_runs = sum(len(result["runs"]) for result in comparison["results"].values())
     return (
-        Tile("First place", ", ".join(first), "shared" if len(first) > 1 else ""),
+        Tile("Ranked first", ", ".join(winners), "tied" if len(winners) > 1 else ""),
         Tile("Target", measure.text(measure.sign * comparison[f"target_{measure.key}"]), f"test {measure.name}"),
-        Tile("Contenders", str(len(comparison["results"]))),
-        Tile("Runs that count", str(runs), f"{counted(comparison['terms']['seeds'], 'seed')} each"),
+        Tile("Candidates", str(len(comparison["results"]))),
+        Tile("Ranked runs", str(n_runs), f"{counted(comparison['terms']['seeds'], 'seed')} per candidate"),
     )
 
 
 def times_as_fast(ranking: Json) -> list[Chart]:
-    """A bar for each contender that always reached the target, from the ranking's own column."""
-    heads = ranking["heads"]
-    column = heads.index(FASTER) if FASTER in heads else 0
-    known = [(row[0], float(row[column])) for row in ranking["rows"] if column and row[column]]
-    if not known:
+    """Build the speed-up chart from the ranking table. Return an empty list if the table has no speed-ups."""
+    headers = [_update_header(header) for header in ranking["heads"]]
+    column = headers.index(SPEED_UP) if SPEED_UP in headers else 0
+    speed_ups = [(row[0], float(row[column])) for row in ranking["rows"] if column and row[column]]
+    if not speed_ups:
         return []
-    series = Series(FASTER, [name for name, _ in known], [times for _, times in known], neutral=True)
-    note = "To the target; geometric mean over the seeds. Those that do not always reach it are left out."
-    return [
-        named_bars(
-            "faster", "Times as fast as one process", note, [series], Axis("contender"), Axis(FASTER, from_zero=True)
-        )
-    ]
+    series = Series(SPEED_UP, [name for name, _ in speed_ups], [value for _, value in speed_ups], neutral=True)
+    note = (
+        "Speed-up in time to reach the target, as the geometric mean over seeds. Candidates that missed the target "
+        "with any seed are omitted."
+    )
+    axes = Axis("candidate"), Axis(SPEED_UP, from_zero=True)
+    return [named_bars("faster", "Speed-up over one process", note, [series], *axes)]
 
 
 def curve_charts(comparison: Json, measure: Measure, *, log_y: bool = False) -> list[ChartSpec]:
-    """Describe the mean test error over the seeds, against time and against epochs, from `comparison.json`."""
+    """Return the chart specs of the test metric, averaged over seeds, against time and against epochs."""
     by_time, by_epoch, key = [], [], f"{measure.key}s"
     for name, result in comparison["results"].items():
         runs = [run for run in result["runs"] if run[key]]
@@ -81,63 +100,69 @@ def curve_charts(comparison: Json, measure: Measure, *, log_y: bool = False) -> 
         means, spread = zip(*(_mean_and_deviation(group, measure.scale) for group in errors), strict=True)
         by_time.append(Series(name, [mean(run["seconds"][n] for run in runs) for n in range(length)], means, spread))
         by_epoch.append(Series(name, list(runs[0].get("after_epochs", range(1, length + 1)))[:length], means, spread))
-    title, note = f"Test {measure.name} against", "Means over the seeds, with their standard deviation."
-    clock = Axis("virtual seconds" if comparison["terms"]["world"] == "simulated" else "seconds", log=True)
+    title, note = f"Test {measure.name} vs.", "Mean and standard deviation over seeds."
+    time_axis = Axis("virtual time (s)" if comparison["terms"]["world"] == "simulated" else "time (s)", log=True)
     epochs = Axis(f"epoch {measure.phase}", ticks=epoch_axis(by_epoch).ticks if by_epoch else ())
     error = Axis(f"test {measure.label}", log=log_y, from_zero=measure.proportion)
     return [
-        ChartSpec(by_time, clock, error, name="against-time", title=f"{title} time", note=note),
+        ChartSpec(by_time, time_axis, error, name="against-time", title=f"{title} time", note=note),
         ChartSpec(by_epoch, epochs, error, name="against-epochs", title=f"{title} epochs", note=note),
     ]
 
 
 def _mean_and_deviation(errors: Sequence[float | None], scale: float) -> tuple[float | None, float]:
     scaled = [scale * error for error in errors if error is not None]
-    if len(scaled) < len(errors):  # an infinite error is stored as null
+    if len(scaled) < len(errors):  # An infinite error is stored as null.
         return None, 0.0
     return mean(scaled), stdev(scaled) if len(scaled) > 1 else 0.0
 
 
 def rates_section(trials: Json, measure: Measure) -> Section:
-    """How the learning rates were found; empty where nobody had one to choose."""
+    """Build the section on the learning rate search. It is empty if no candidate has a valid trial."""
     series = [
-        Series(name, [one["learning_rate"] for one in known], [measure.scale * one[measure.key] for one in known])
+        Series(name, [trial["learning_rate"] for trial in valid], [measure.scale * t[measure.key] for t in valid])
         for name, tried in trials.items()
-        if (known := sorted((o for o in tried if o[measure.key] is not None), key=lambda o: float(o["learning_rate"])))
+        if (valid := sorted((t for t in tried if t[measure.key] is not None), key=lambda t: float(t["learning_rate"])))
     ]
     if not series:
-        return Section("rates", "Learning rates")
-    note = "On the examples that were held out from training, with one seed. A rate that diverged has no point."
-    rates = sorted({float(rate) for one in series for rate in one.x})
+        return Section("rates", "Learning rate search")
+    note = "Measured on the validation set with one seed. Learning rates that diverged are omitted."
+    rates = sorted({float(rate) for curve in series for rate in curve.x})
     axes = (
         Axis("learning rate", log=True, ticks=thin_log_ticks(rates)),
         Axis(f"validation {measure.label}", from_zero=measure.proportion),
     )
-    chart = lines(
-        "rates-tried", f"{measure.name.capitalize()} of each learning rate that was tried", note, series, *axes
-    )
-    return Section("rates", "How the learning rates were found", (), (chart,))
+    chart = lines("rates-tried", f"Validation {measure.name} by learning rate", note, series, *axes)
+    return Section("rates", "Learning rate search", (), (chart,))
 
 
 def sheet(table: Json) -> Table:
-    """One of the comparison's own tables."""
-    heads: Sequence[str] = table["heads"]
+    """Convert a table stored in `comparison.json` to a report table."""
+    headers = [_update_header(header) for header in table["heads"]]
     rows = tuple(tuple(cell or "–" for cell in row) for row in table["rows"])
-    return Table(table["title"], (heads[0] or "contender", *heads[1:]), rows)
+    return Table(table["title"], (headers[0] or "candidate", *headers[1:]), rows)
 
 
-def setup_section(terms: Json, environment: Json | None) -> Section:
-    """The terms that were equal, and the machine."""
-    tables = [pairs("Terms", "what", {name: _in_words(value) for name, value in terms.items()})]
+def _update_header(header: str) -> str:
+    """Replace the wording of earlier versions in a stored table header."""
+    for legacy, current in LEGACY_HEADERS.items():
+        header = header.replace(legacy, current)
+    return header
+
+
+def setup_section(config: Json, environment: Json | None) -> Section:
+    """Build the section that lists the comparison's settings and the software and hardware environment."""
+    settings = {SETTING_LABELS.get(name, name): _to_single_line(value) for name, value in config.items()}
+    tables = [pairs("Comparison settings", "setting", settings)]
     if environment:
         tables.append(environment_table(environment))
-    return Section("setup", "How it was set up", (), tuple(tables), dense=True)
+    return Section("setup", "Configuration", (), tuple(tables), dense=True)
 
 
-def _in_words(value: object) -> object:
-    """A list of words as a person would type it, and a cluster's description in one line."""
+def _to_single_line(value: object) -> object:
+    """Join a list of command-line arguments, or collapse a cluster's description, into one line for display."""
     if isinstance(value, dict) and value.get("about"):
         return value | {"about": " ".join(value["about"].split())}
-    if isinstance(value, list) and all(isinstance(word, str) for word in value):
+    if isinstance(value, list) and all(isinstance(argument, str) for argument in value):
         return " ".join(value)
     return value

@@ -1,6 +1,6 @@
-"""Writing a report: choose the page for a folder, and render it as one self-contained HTML file.
+"""Rendering of a report as one self-contained HTML file.
 
-The file embeds plotly.js, the styles, the data and the images, so it fetches nothing.
+The file embeds plotly.js, the styles, the data and the images, so it needs no network access.
 """
 
 import base64
@@ -39,12 +39,12 @@ def draw(folder: Path, out: Path | None = None) -> Path:
 
 
 def draw_several(folders: Sequence[Path], out: Path) -> Path:
-    """Write one page that compares the runs in `folders`; return its path."""
+    """Write one report that compares the runs in `folders` to `out`, and return its path."""
     return write(several_page(read_runs(folders)), out)
 
 
 def page_of(folder: Path) -> Page:
-    """Build the page of the run, simulation, split, reproduction or comparison in `folder`."""
+    """Build the report of the run, simulation, model-parallel plan, reproduction or comparison in `folder`."""
     if RunDirectory(folder).is_run():
         return run_page(read_run(folder))
     if is_simulation(folder):
@@ -56,27 +56,28 @@ def page_of(folder: Path) -> Page:
     if is_comparison(folder):
         return comparison_page(folder)
     raise UsageError(
-        f"there is no run, simulation, comparison or reproduction in {folder}: give a folder that one has made."
+        f"No run, simulation, comparison or reproduction was found in {folder}. Pass the output directory of "
+        "anabranch train, simulate, split, compare or reproduce."
     )
 
 
 def write(page: Page, path: Path) -> Path:
-    """Write a page; return its path."""
+    """Render `page` as HTML, write it to `path`, and return `path`."""
     write_text(path, render_html(page))
     return path
 
 
 def render_html(page: Page) -> str:
-    """Render a page as HTML. Equal pages give equal text."""
+    """Render a report as HTML. The output is deterministic."""
     charts = [part for section in page.sections for part in section.parts if isinstance(part, Chart)]
-    numbers = meanings(page)
+    color_indices = meanings(page)
     package = resources.files("anabranch.experiments.report")
     return (
         _environment()
         .get_template("page.html.j2")
         .render(
             page=page,
-            data=script_json({"themes": THEMES, "charts": [_chart_data(chart, numbers) for chart in charts]}),
+            data=script_json({"themes": THEMES, "charts": [_chart_data(chart, color_indices) for chart in charts]}),
             library=packed_library() if charts else "",
             style=(package / "page.css").read_text(encoding="utf-8"),
             script=(package / "page.js").read_text(encoding="utf-8"),
@@ -87,20 +88,20 @@ def render_html(page: Page) -> str:
 
 @cache
 def packed_library() -> str:
-    """Return plotly.js as base64 of gzip, for the browser to unpack. It has no timestamp, so pages are reproducible."""
+    """Return plotly.js, gzipped and base64-encoded. The gzip timestamp is zero, so that reports are reproducible."""
     return base64.b64encode(gzip.compress(plotly_js().encode(), compresslevel=6, mtime=0)).decode()
 
 
 def plotly_js() -> str:
     """Read the JavaScript library that ships with plotly's Python package.
 
-    `plotly.offline.get_plotlyjs` gives the same, but imports much that a page does not need.
+    `plotly.offline.get_plotlyjs` returns the same text, but imports many modules that a report does not need.
     """
     return (resources.files("plotly") / "package_data" / "plotly.min.js").read_text(encoding="utf-8")
 
 
 def script_json(content: Any) -> str:
-    """Serialize `content` as JSON that cannot close the script element around it."""
+    """Serialize `content` as JSON that is safe to embed in an HTML script element."""
     text = json.dumps(content, ensure_ascii=False, allow_nan=False, separators=(",", ":"))
     return text.replace("<", "\\u003c").replace("\u2028", "\\u2028").replace("\u2029", "\\u2029")
 
@@ -110,12 +111,12 @@ def data_uri(png: bytes) -> str:
     return f"data:image/png;base64,{base64.b64encode(png).decode()}"
 
 
-def _chart_data(chart: Chart, numbers: dict[str, int]) -> dict[str, Any]:
-    colours = {theme: [paints(trace, numbers, theme) for trace in chart.figure["data"]] for theme in THEMES}
-    return {"id": chart.name, "figure": apply_page_styles(chart.figure, numbers), "colours": colours}
+def _chart_data(chart: Chart, color_indices: dict[str, int]) -> dict[str, Any]:
+    colors = {theme: [paints(trace, color_indices, theme) for trace in chart.figure["data"]] for theme in THEMES}
+    return {"id": chart.name, "figure": apply_page_styles(chart.figure, color_indices), "colors": colors}
 
 
-def _text(value: Any) -> Any:
+def _escape_control_characters(value: Any) -> Any:
     """Make control characters in plain strings visible, and leave markup unchanged."""
     return visible(value) if type(value) is str else value
 
@@ -126,7 +127,7 @@ def _environment() -> Environment:
         loader=PackageLoader("anabranch.experiments.report", "."),
         autoescape=True,
         undefined=StrictUndefined,
-        finalize=_text,
+        finalize=_escape_control_characters,
         trim_blocks=True,
         lstrip_blocks=True,
     )

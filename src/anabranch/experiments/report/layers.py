@@ -18,14 +18,14 @@ from anabranch.utils.formatting import counted
 Pixels = NDArray[np.uint8]
 Values = NDArray[Any]
 
-GAP = 1  # pixels between the tiles of a grid
-WIDEST = 340  # CSS pixels of a grid
+TILE_SPACING = 1  # pixels between the tiles of a grid
+MAX_GRID_WIDTH = 340  # Maximum display width of a grid, in CSS pixels.
 NEGATIVE, NOTHING, POSITIVE = (0, 114, 178), (250, 250, 250), (213, 94, 0)  # Okabe and Ito's blue and vermillion
-STRIP, STRIP_WIDTH = 8, 480  # images in a row of a strip, and its CSS pixels
+STRIP_COLUMNS, STRIP_WIDTH = 8, 480  # Images per row of the input examples, and the row's width in CSS pixels.
 
 
 def layers_section(run: Run) -> Section | None:
-    """Receptive fields, reconstructions and samples, or filters and feature maps; None where there are no images."""
+    """Build the section with images of the layers' weights and outputs. Return None if there are no images."""
     images = read_tensors(RunDirectory(run.folder).pictures)
     shape = image_shape(run)
     fields = field_pictures(weights(run), shape) if shape else []
@@ -33,22 +33,25 @@ def layers_section(run: Run) -> Section | None:
     filters = filters_picture(run)
     parts = [*([filters] if filters else []), *map_pictures(run, images)]
     if "originals" in images and not parts:
-        parts.append(_originals(images, run.held_out))
+        parts.append(_plot_inputs(images, run.held_out))
     pretrained = sum(name.startswith("reconstructions.") for name in images)
-    layers = max(len(fields), pretrained)  # those in colour have no fields
+    layers = max(len(fields), pretrained)  # Models of color images have no receptive field images.
     for layer in range(1, layers + 1):
-        parts += [*fields[layer - 1 : layer], *_seen(images, layer, steps)]
+        parts += [*fields[layer - 1 : layer], *_plot_reconstructions(images, layer, steps)]
     if not parts:
         return None
     text = ["Images of the pretrained layers, before the network was fine-tuned."] if pretrained else []
     text += counted_layers(run)
     if not images and run.summary:
-        text.append("This run was made by an earlier version, which kept no reconstructions and samples.")
-    return Section("layers", "What the layers see", tuple(text), tuple(parts))
+        text.append("This run was created by an earlier version, which did not save reconstructions or samples.")
+    return Section("layers", "Learned features", tuple(text), tuple(parts))
 
 
 def image_shape(run: Run) -> tuple[int, int] | None:
-    """(height, width) of the examples; a guess from the model's inputs where the run kept none; None: no images."""
+    """Return the (height, width) of the input images, or None if the inputs are not images.
+
+    If the run has no saved evaluation, square images are inferred from the model's input size.
+    """
     if run.evaluation is not None:
         shape = run.evaluation["image_shape"]
         return (shape[0], shape[1]) if shape else None
@@ -58,7 +61,7 @@ def image_shape(run: Run) -> tuple[int, int] | None:
 
 
 def weights(run: Run) -> list[Values]:
-    """[units, inputs] of the layers of a DBN, lowest first; of another network, of its first layer alone."""
+    """Return the weight matrices [units, inputs] to plot: all layers of a DBN, or the first layer of another model."""
     tensors = read_tensors(RunDirectory(run.folder).model, (".weight",))
     layers = {name: w for name, w in tensors.items() if w.ndim == 2}
     first = (run.evaluation or {}).get("first_layer")
@@ -66,147 +69,154 @@ def weights(run: Run) -> list[Values]:
         return [layers[name] for name in (f"network.{first}",) if name in layers]
     rbms = {int(name.split(".")[2]): w for name, w in layers.items() if name.startswith("dbn.rbms.")}
     if not rbms and any(w.ndim > 2 for w in tensors.values()):
-        return []  # what lies above convolutions sees no pixels
+        return []  # The inputs of a linear layer after convolutions are not pixels.
     return [rbms[n] for n in sorted(rbms)] or list(layers.values())[:1]
 
 
 def field_pictures(layers: list[Values], shape: tuple[int, int]) -> list[Picture]:
-    """Of each layer, the units with the largest fields; those of higher layers through the layers below."""
+    """Plot the receptive fields of each layer. Weights of higher layers are projected back to the input pixels."""
     if not layers or layers[0].shape[1] != shape[0] * shape[1]:
         return []
-    found, below = [], np.eye(layers[0].shape[1], dtype=layers[0].dtype)
+    plots, projection = [], np.eye(layers[0].shape[1], dtype=layers[0].dtype)
     for number, weight in enumerate(layers, 1):
-        below = weight @ below
-        found.append(_fields(below, shape, number))
-    return found
+        projection = weight @ projection
+        plots.append(_plot_receptive_fields(projection, shape, number))
+    return plots
 
 
-def _fields(fields: Values, shape: tuple[int, int], number: int) -> Picture:
-    chosen = strongest(fields)
-    which = "all units" if len(chosen) == len(fields) else f"the {len(chosen)} of {len(fields):,} units that weigh most"
-    through = "" if number == 1 else " Seen through the layers below: the weighted sum of their fields."
-    picture = grid(signed(fields[chosen].reshape(-1, *shape)), columns_for(len(chosen)))
-    title = f"Receptive fields of layer {number}"
+def _plot_receptive_fields(fields: Values, shape: tuple[int, int], layer: int) -> Picture:
+    indices = strongest(fields)
+    selection = f"The {len(indices)} of {len(fields):,} units with the largest weight norm"
+    selection = "All units" if len(indices) == len(fields) else selection
+    projection_note = "" if layer == 1 else " Each field is a weighted sum of the fields of the layer below."
+    picture = grid(signed(fields[indices].reshape(-1, *shape)), columns_for(len(indices)))
+    title = f"Receptive fields of layer {layer}"
     return Picture(
         title,
-        f"Of {which}. Orange excites, blue inhibits; each field has its own scale.{through}",
-        f"Grid of {len(chosen)} receptive fields of layer {number}, {shape[0]} by {shape[1]} pixels each",
+        f"{selection}. Orange is positive and blue is negative. Each field is scaled separately.{projection_note}",
+        f"Grid of {len(indices)} receptive fields of layer {layer}, {shape[0]} by {shape[1]} pixels each",
         png(picture),
         shown_size(picture),
-        numbers(title, "unit", chosen, fields[chosen]),
+        numbers(title, "unit", indices, fields[indices]),
         colours=SIGNS,
     )
 
 
-def _originals(images: Mapping[str, Values], part: str) -> Picture:
-    begun = "reconstructions and samples" if "samples.1" in images else "reconstructions"
-    note = f"What the {begun} begin with." if "reconstructions.1" in images else "The first of them."
-    return _strip(f"{part.capitalize()} examples", note, images["originals"], STRIP, wide=True)
+def _plot_inputs(images: Mapping[str, Values], split: str) -> Picture:
+    outputs = "reconstructions and samples" if "samples.1" in images else "reconstructions"
+    note = f"Inputs for the {outputs}." if "reconstructions.1" in images else f"The first examples of the {split} set."
+    return _plot_images(f"{split.capitalize()} examples", note, images["originals"], STRIP_COLUMNS, wide=True)
 
 
-def _seen(images: Mapping[str, Values], layer: int, steps: int) -> list[Picture]:
-    """What `pictures.safetensors` has of a layer."""
+def _plot_reconstructions(images: Mapping[str, Values], layer: int, steps: int) -> list[Picture]:
+    """Return the reconstructions and samples of `layer` that the run saved in `pictures.safetensors`."""
     notes = {
-        "reconstructions": f"The examples, up through {counted(layer, 'layer')} and down again.",
-        "samples": f"What {steps} steps of Gibbs sampling in this layer make of the examples.",
+        "reconstructions": f"The examples, encoded through {counted(layer, 'layer')} and decoded again.",
+        "samples": f"Result of {steps} Gibbs sampling steps in this layer, starting from the examples.",
     }
-    found = [(kind, note, images[f"{kind}.{layer}"]) for kind, note in notes.items() if f"{kind}.{layer}" in images]
+    saved = [(kind, note, images[f"{kind}.{layer}"]) for kind, note in notes.items() if f"{kind}.{layer}" in images]
     return [
-        _strip(f"{kind.capitalize()} of layer {layer}", note, tiles, columns_for(len(tiles)))
-        for kind, note, tiles in found
+        _plot_images(f"{kind.capitalize()} of layer {layer}", note, tiles, columns_for(len(tiles)))
+        for kind, note, tiles in saved
     ]
 
 
-def _strip(title: str, note: str, tiles: Values, columns: int, *, wide: bool = False) -> Picture:
+def _plot_images(title: str, note: str, tiles: Values, columns: int, *, wide: bool = False) -> Picture:
     picture = grid(tiles, columns)
     alt = f"{len(tiles)} images: {title[:1].lower()}{title[1:]}"
-    return Picture(title, note, alt, png(picture), shown_size(picture, STRIP_WIDTH if wide else WIDEST), wide=wide)
+    return Picture(
+        title, note, alt, png(picture), shown_size(picture, STRIP_WIDTH if wide else MAX_GRID_WIDTH), wide=wide
+    )
 
 
 MOST_FIELDS = 100
 
 
 def strongest(weights: Values) -> list[int]:
-    """The units [n, …] whose weights are the longest vectors, these first; MOST_FIELDS of them at most."""
-    order: list[int] = np.argsort(-_lengths(weights), kind="stable")[:MOST_FIELDS].tolist()
+    """Return the indices of the `MOST_FIELDS` rows of `weights` with the largest L2 norm, in descending order."""
+    order: list[int] = np.argsort(-_row_norms(weights), kind="stable")[:MOST_FIELDS].tolist()
     return order
 
 
 def numbers(caption: str, unit: str, names: Sequence[int], values: Values, kind: str = "weight") -> Table:
-    """Of each unit, `names` [n], the length of its `values` [n, …] as a vector, and their ends."""
+    """Build a table of the L2 norm, minimum and maximum of each row of `values` [n, ...], labeled by `names` [n]."""
     flat = values.reshape(len(values), -1)
-    columns = zip(names, _lengths(flat), flat.min(axis=1), flat.max(axis=1), strict=True)
+    columns = zip(names, _row_norms(flat), flat.min(axis=1), flat.max(axis=1), strict=True)
     rows = tuple((str(name), *(format_value(float(value)) for value in others)) for name, *others in columns)
-    return Table(caption, (unit, "length", f"least {kind}", f"largest {kind}"), rows)
+    return Table(caption, (unit, "L2 norm", f"min {kind}", f"max {kind}"), rows)
 
 
-def _lengths(values: Values) -> Values:
-    lengths: Values = np.linalg.norm(values.reshape(len(values), -1), axis=1)
-    return lengths
+def _row_norms(values: Values) -> Values:
+    norms: Values = np.linalg.norm(values.reshape(len(values), -1), axis=1)
+    return norms
 
 
-_COLOURS = 3  # red, green and blue
-TITLE = "Filters of layer 1"
+_RGB_CHANNELS = 3  # red, green and blue
+FILTERS_TITLE = "Filters of layer 1"
 
 
 def filters_picture(run: Run) -> Picture | None:
-    """Those of grey pictures in signed colours, of colour pictures as such; None where the first layer has none."""
-    first = f"network.{(run.evaluation or {}).get('first_layer')}"
-    filters = read_tensors(RunDirectory(run.folder).model, (first,)).get(first)
-    if filters is None or filters.ndim != 4 or filters.shape[1] not in (1, _COLOURS):
+    """Plot the filters of the first layer. Return None unless it is a convolution with 1 or 3 input channels."""
+    weight_name = f"network.{(run.evaluation or {}).get('first_layer')}"
+    filters = read_tensors(RunDirectory(run.folder).model, (weight_name,)).get(weight_name)
+    if filters is None or filters.ndim != 4 or filters.shape[1] not in (1, _RGB_CHANNELS):
         return None
-    chosen, (channels, height, width) = strongest(filters), filters.shape[1:]
-    tiles = signed(filters[chosen][:, 0]) if channels == 1 else coloured(filters[chosen])
-    count, total = len(chosen), len(filters)
-    which = f"All {total}" if count == total else f"The {count} of {total:,} that weigh most"
-    colours = "Orange excites, blue inhibits" if channels == 1 else "Their colours are those that excite; grey is zero"
+    indices, (channels, height, width) = strongest(filters), filters.shape[1:]
+    tiles = signed(filters[indices][:, 0]) if channels == 1 else coloured(filters[indices])
+    count, total = len(indices), len(filters)
+    selection = f"All {total} filters" if count == total else f"The {count} of {total:,} filters with the largest norm"
+    legend = "Orange is positive and blue is negative" if channels == 1 else "Weights are shown as RGB; gray is zero"
     picture = grid(tiles, columns_for(count))
     return Picture(
-        TITLE,
-        f"{which}, {height} by {width} pixels each. {colours}; each has its own scale.",
+        FILTERS_TITLE,
+        f"{selection}, {height} by {width} pixels each. {legend}. Each filter is scaled separately.",
         f"Grid of {count} filters, {height} by {width} pixels each",
         png(picture),
         shown_size(picture),
-        numbers(TITLE, "filter", chosen, filters[chosen]),
+        numbers(FILTERS_TITLE, "filter", indices, filters[indices]),
         colours=SIGNS,
     )
 
 
 def map_pictures(run: Run, images: Mapping[str, Values]) -> list[Picture]:
-    """The example, if it is a picture, and the maps of each layer; `images` are those that the run kept."""
+    """Plot each layer's feature maps from the run's saved `images`, preceded by the input image if there is one."""
     layers = (run.evaluation or {}).get("feature_maps", ())
-    example = [_example(images["originals"][:1], run.held_out)] if layers and "originals" in images else []
-    return [*example, *(_maps(layer, images[f"maps.{layer['layer']}"]) for layer in layers)]
+    example = [_plot_example(images["originals"][:1], run.held_out)] if layers and "originals" in images else []
+    return [*example, *(_plot_feature_maps(layer, images[f"maps.{layer['layer']}"]) for layer in layers)]
 
 
 def counted_layers(run: Run) -> list[str]:
-    """A sentence on what the numbers of the layers count, where the run has feature maps."""
-    found = run.evaluation or {}
-    total, kept = found.get("convolutions", 0), len(found.get("feature_maps", ()))
-    if not kept:
+    """Return a note on how layers are numbered, or an empty list if the run has no feature maps."""
+    evaluation = run.evaluation or {}
+    total, n_shown = evaluation.get("convolutions", 0), len(evaluation.get("feature_maps", ()))
+    if not n_shown:
         return []
-    some = f" The feature maps of {kept} of the {total} are shown, and none of single pixels." if kept < total else ""
-    return [f"Layers are the convolutional ones, numbered from the input.{some}"]
+    omitted_note = (
+        f" Feature maps are shown for {n_shown} of {total} layers; 1 by 1 maps are omitted." if n_shown < total else ""
+    )
+    return [f"Only convolutional layers are counted, starting from the input.{omitted_note}"]
 
 
-def _example(image: Values, part: str) -> Picture:
+def _plot_example(image: Values, split: str) -> Picture:
     picture = grid(image, 1)
-    note = f"The first of the {part} part. The feature maps are what the layers make of it."
-    return Picture(f"A {part} example", note, f"The first {part} example", png(picture), shown_size(picture))
+    note = f"The first example of the {split} set. The feature maps show each layer's activations for this input."
+    return Picture(
+        f"{split.capitalize()} example", note, f"The first {split} example", png(picture), shown_size(picture)
+    )
 
 
-def _maps(layer: Json, values: Values) -> Picture:
-    """All maps of a layer have one scale, which shows how active each of them is."""
+def _plot_feature_maps(layer: Json, values: Values) -> Picture:
+    """Plot the feature maps of one layer on a shared color scale, so that their activations can be compared."""
     count, height, width = values.shape
-    colours = signed(values.reshape(1, count * height, width)).reshape(count, height, width, 3)
-    picture = grid(colours, columns_for(count))
+    colors = signed(values.reshape(1, count * height, width)).reshape(count, height, width, 3)
+    picture = grid(colors, columns_for(count))
     total, *size = layer["shape"]
-    which = f"All {total}" if count == total else f"The {count} most active of {total:,}"
+    selection = f"All {total} maps" if count == total else f"The {count} most active of {total:,} maps"
     title = f"Feature maps of layer {layer['layer']}"
-    scale = "One scale for all: white is zero, orange positive" + (", blue negative" if values.min() < 0 else "")
+    scale = "Shared scale: white is zero, orange is positive" + (", blue is negative" if values.min() < 0 else "")
     return Picture(
         title,
-        f"{which}, {size[0]} by {size[1]} pixels each, after {_listed(layer['modules'])}. {scale}.",
+        f"{selection}, {size[0]} by {size[1]} pixels each, after {_join_words(layer['modules'])}. {scale}.",
         f"Grid of {count} feature maps of layer {layer['layer']}",
         png(picture),
         shown_size(picture),
@@ -215,13 +225,13 @@ def _maps(layer: Json, values: Values) -> Picture:
     )
 
 
-def _listed(words: list[str]) -> str:
-    """For example "Conv2d, ReLU and MaxPool2d"."""
+def _join_words(words: list[str]) -> str:
+    """Join words into an English list, such as "Conv2d, ReLU and MaxPool2d"."""
     return " and ".join([", ".join(words[:-1]), words[-1]] if len(words) > 1 else words)
 
 
 def png(pixels: Pixels) -> bytes:
-    """Encode grey [height, width], RGB [height, width, 3] or RGBA pixels as PNG, reproducibly."""
+    """Encode grayscale [height, width], RGB [height, width, 3] or RGBA pixels as PNG, deterministically."""
     buffer = io.BytesIO()
     Image.fromarray(pixels).save(buffer, format="PNG", optimize=True)
     return buffer.getvalue()
@@ -233,39 +243,41 @@ def columns_for(count: int) -> int:
 
 
 def signed(weights: Values) -> Pixels:
-    """Map weights [n, height, width] to RGB tiles by sign. Each tile has its own scale, and zero is white."""
+    """Convert weights [n, height, width] to RGB tiles, each scaled separately: blue if negative, orange if positive."""
     largest = np.abs(weights).max(axis=(1, 2), keepdims=True)
     scaled = weights / np.where(largest > 0, largest, 1.0)
-    ends = np.where(scaled[..., None] < 0, np.array(NEGATIVE), np.array(POSITIVE))
+    full_colors = np.where(scaled[..., None] < 0, np.array(NEGATIVE), np.array(POSITIVE))
     amount = np.abs(scaled)[..., None]
-    colours: Pixels = np.round(np.array(NOTHING) * (1 - amount) + ends * amount).astype(np.uint8)
-    return colours
+    colors: Pixels = np.round(np.array(NOTHING) * (1 - amount) + full_colors * amount).astype(np.uint8)
+    return colors
 
 
 def coloured(filters: Values) -> Pixels:
-    """Map filters [n, 3, height, width] to RGB tiles. Each tile has its own scale, and zero is grey."""
+    """Convert filters [n, 3, height, width] to RGB tiles. Each tile is scaled separately, and zero is gray."""
     largest = np.abs(filters).max(axis=(1, 2, 3), keepdims=True)
     scaled = filters / np.where(largest > 0, largest, 1.0)
-    colours: Pixels = np.round(127.5 * (1 + scaled)).astype(np.uint8).transpose(0, 2, 3, 1)
-    return colours
+    colors: Pixels = np.round(127.5 * (1 + scaled)).astype(np.uint8).transpose(0, 2, 3, 1)
+    return colors
 
 
 def grid(tiles: Pixels, columns: int) -> Pixels:
-    """Arrange grey [n, height, width] or RGB tiles in one RGBA image with transparent gaps."""
+    """Arrange grayscale [n, height, width] or RGB tiles in one RGBA image with transparent spacing."""
     if tiles.ndim == 3:
         tiles = np.repeat(tiles[..., None], 3, axis=3)
     tiles = np.concatenate([tiles, np.full((*tiles.shape[:3], 1), 255, np.uint8)], axis=3)
     count, height, width, _ = tiles.shape
     rows = -(-count // columns)
-    whole: Pixels = np.zeros((rows * (height + GAP) - GAP, columns * (width + GAP) - GAP, 4), np.uint8)
+    canvas: Pixels = np.zeros(
+        (rows * (height + TILE_SPACING) - TILE_SPACING, columns * (width + TILE_SPACING) - TILE_SPACING, 4), np.uint8
+    )
     for n, tile in enumerate(tiles):
-        top, left = n // columns * (height + GAP), n % columns * (width + GAP)
-        whole[top : top + height, left : left + width] = tile
-    return whole
+        top, left = n // columns * (height + TILE_SPACING), n % columns * (width + TILE_SPACING)
+        canvas[top : top + height, left : left + width] = tile
+    return canvas
 
 
-def shown_size(picture: Values, widest: int = WIDEST) -> tuple[int, int]:
-    """Return the display size (width, height): the largest whole magnification that fits, at least 1."""
+def shown_size(picture: Values, max_width: int = MAX_GRID_WIDTH) -> tuple[int, int]:
+    """Return the display size (width, height) at the largest integer zoom that fits `max_width`, at least 1."""
     height, width = picture.shape[:2]
-    times = max(1, widest // width)
-    return width * times, height * times
+    zoom = max(1, max_width // width)
+    return width * zoom, height * zoom

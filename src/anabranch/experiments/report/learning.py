@@ -1,4 +1,4 @@
-"""Learning curves: what the tasks of one run, or of several, watched from epoch to epoch, and against time."""
+"""Learning curves of one or several runs: the recorded metrics against epochs and against time."""
 
 from collections.abc import Iterator, Sequence
 
@@ -8,11 +8,18 @@ from anabranch.experiments.report.records import Json, Run, held_out
 from anabranch.utils.charts import Axis, Series
 from anabranch.utils.formatting import likelihood_lines
 
-FEW_EPOCHS = 12  # that all have a number on the axis
+MAX_EPOCH_TICKS = 12  # Up to this number of epochs, every epoch gets an axis tick.
+
+METRIC_LABELS = {
+    "distance of copies": "relative ADMM residual",
+    "examples left out": "examples skipped by the quorum",
+    "late pushes, dropped so far": "late pushes dropped (cumulative)",
+}
+"""Display labels for the keys under which strategies store their metrics."""
 
 
 def learning_section(runs: Sequence[Run]) -> Section:
-    """How the runs learnt."""
+    """Build the section with the learning curves of `runs`."""
     charts = [
         *likelihood_charts(runs),
         *test_error_charts(runs),
@@ -21,110 +28,114 @@ def learning_section(runs: Sequence[Run]) -> Section:
         *figure_charts(runs),
         *step_charts(runs),
     ]
-    text = tuple(_remarks(runs)) if charts else ("No epoch has ended yet.",)
-    return Section("learning", "How it learnt", text, tuple(charts))
+    text = tuple(_iter_remarks(runs)) if charts else ("No epoch has finished yet.",)
+    return Section("learning", "Learning curves", text, tuple(charts))
 
 
-def _remarks(runs: Sequence[Run]) -> Iterator[str]:
-    """What is to be said of likelihoods, and of those that have learnt nothing."""
+def _iter_remarks(runs: Sequence[Run]) -> Iterator[str]:
+    """Yield each run's log-likelihood summary and its warnings about tasks that failed to learn."""
     for run in runs:
-        if found := (run.summary or {}).get("likelihood"):
-            yield f"{run.name}: {'; '.join(likelihood_lines(found))}. {found['says']}"
+        if likelihood := (run.summary or {}).get("likelihood"):
+            yield f"{run.name}: {'; '.join(likelihood_lines(likelihood))}. {likelihood['says']}"
         for task in run.summary["tasks"] if run.summary else ():
             if task.get("remark"):
-                whose = task["task"].capitalize() if len(runs) == 1 else f"{run.name}, {task['task']}"
-                yield f"{whose}: {task['remark']}."
+                prefix = task["task"].capitalize() if len(runs) == 1 else f"{run.name}, {task['task']}"
+                yield f"{prefix}: {task['remark'].rstrip('.')}."
 
 
 def epoch_charts(runs: Sequence[Run]) -> list[Chart]:
-    """What the tasks watched: a chart for each quantity, with a line for each task; of several runs, for each task."""
+    """Plot the monitored metrics per epoch: one line per task for a single run, otherwise one line per run."""
     charts = []
-    for number, (title, part) in enumerate(parts(runs).items(), 1):
-        series = [Series(name, places(found), [line["error"] for line in found]) for name, found in part]
-        quantity = part[0][1][0]["quantity"]
-        heading = f"{title[:1].upper()}{title[1:]} after each epoch"
+    for number, (title, curves) in enumerate(parts(runs).items(), 1):
+        series = [Series(name, places(records), [line["error"] for line in records]) for name, records in curves]
+        quantity = curves[0][1][0]["quantity"]
+        heading = f"{title[:1].upper()}{title[1:]} per epoch"
         axes = epoch_axis(series), Axis(quantity)
         charts.append(lines(f"curve-{number}", heading, NOTES.get(quantity, ""), series, *axes))
     return charts
 
 
 def parts(runs: Sequence[Run]) -> dict[str, list[tuple[str, list[Json]]]]:
-    """By the titles of charts: the names of their lines, and the epochs of each."""
-    found: dict[str, list[tuple[str, list[Json]]]] = {}
+    """Group the epoch records by chart. Return a mapping from chart title to (series name, epoch records) pairs."""
+    curves: dict[str, list[tuple[str, list[Json]]]] = {}
     for run in runs:
         for task in run.tasks:
-            if course := run.course(task):
-                quantity = course[0]["quantity"]
-                title = quantity if len(runs) == 1 else f"{quantity} of {short(task)}"
-                found.setdefault(title, []).append((task if len(runs) == 1 else run.name, course))
-    return found
+            if records := run.course(task):
+                quantity = records[0]["quantity"]
+                title = quantity if len(runs) == 1 else f"{quantity} ({short(task)})"
+                curves.setdefault(title, []).append((task if len(runs) == 1 else run.name, records))
+    return curves
 
 
 def test_error_charts(runs: Sequence[Run]) -> list[Chart]:
-    """The test error after each epoch, where it was watched."""
+    """Plot the test error per epoch. Return an empty list if no run recorded it."""
     series = [
-        Series(task if len(runs) == 1 else run.name, places(found), percent(found))
+        Series(task if len(runs) == 1 else run.name, places(records), percent(records))
         for run in runs
         for task in run.tasks
-        if (found := [line for line in run.course(task) if "test_error" in line])
+        if (records := [line for line in run.course(task) if "test_error" in line])
     ]
     if not series:
         return []
-    part = held_out(runs)
-    note = f"The part of the {part} examples that were taken for another class."
-    title = f"{part.capitalize()} error after each epoch"
-    return [lines("test-error", title, note, series, epoch_axis(series), error_axis(part))]
+    split = held_out(runs)
+    note = f"Percentage of {split} examples that were misclassified."
+    title = f"{split.capitalize()} error per epoch"
+    return [lines("test-error", title, note, series, epoch_axis(series), error_axis(split))]
 
 
 def loss_charts(runs: Sequence[Run]) -> list[Chart]:
-    """The loss of the held-out examples after each epoch, where it was watched; of one run beside that of training."""
-    part, series = held_out(runs), []
+    """Plot the held-out loss per epoch, if it was recorded. For a single run, also plot the training loss."""
+    split, series = held_out(runs), []
     for run in runs:
-        if found := [line for line in run.epochs if "test_loss" in line]:
+        if records := [line for line in run.epochs if "test_loss" in line]:
             series.append(
                 Series(
-                    run.name if len(runs) > 1 else f"{part} examples",
-                    places(found),
-                    [line["test_loss"] for line in found],
+                    run.name if len(runs) > 1 else f"{split} loss",
+                    places(records),
+                    [line["test_loss"] for line in records],
                 )
             )
             if len(runs) == 1:
                 series.append(
-                    Series("training examples", places(found), [line["loss"] for line in found], reference=True)
+                    Series("training loss", places(records), [line["loss"] for line in records], reference=True)
                 )
     if not series:
         return []
-    note = "Where it rises while that of the training examples falls, the model overfits."
-    return [
-        lines("test-loss", f"{part.capitalize()} loss after each epoch", note, series, epoch_axis(series), Axis("loss"))
-    ]
+    note = f"If the {split} loss rises while the training loss falls, the model is overfitting."
+    return [lines("test-loss", f"{split.capitalize()} loss per epoch", note, series, epoch_axis(series), Axis("loss"))]
 
 
 def likelihood_charts(runs: Sequence[Run]) -> list[Chart]:
-    """The log-likelihood of the held-out examples, where it was followed."""
+    """Plot the held-out log-likelihood per epoch. Return an empty list if no run recorded it."""
     series = [
-        Series(task if len(runs) == 1 else run.name, places(found), [line["log_likelihood"] for line in found])
+        Series(task if len(runs) == 1 else run.name, places(records), [line["log_likelihood"] for line in records])
         for run in runs
         for task in run.tasks
-        if (found := [line for line in run.course(task) if "log_likelihood" in line])
+        if (records := [line for line in run.course(task) if "log_likelihood" in line])
     ]
     if not series:
         return []
-    note = "Higher is better. Of large machines a rough estimate, which may be too high; of upper layers a lower bound."
+    note = (
+        "Higher is better. For large RBMs this is a rough estimate that may be too high. For upper layers it is a "
+        "lower bound."
+    )
     title = f"{held_out(runs).capitalize()} log-likelihood"
-    return [lines("likelihood", title, note, series, epoch_axis(series), Axis("nats an example"))]
+    return [lines("likelihood", title, note, series, epoch_axis(series), Axis("nats per example"))]
 
 
 def figure_charts(runs: Sequence[Run]) -> list[Chart]:
-    """What strategies tell of their epochs, a chart for each figure."""
-    found: dict[str, list[Series]] = {}
+    """Plot the metrics that strategies log per epoch, one chart per metric."""
+    series_by_label: dict[str, list[Series]] = {}
     for run in runs:
         for task in run.tasks:
-            course = [line for line in run.course(task) if "figures" in line]
-            for name in dict.fromkeys(name for line in course for name in line["figures"]):
-                told = [line for line in course if name in line["figures"]]
-                values = [line["figures"][name] for line in told]
-                found.setdefault(name, []).append(Series(task if len(runs) == 1 else run.name, places(told), values))
+            records = [line for line in run.course(task) if "figures" in line]
+            for name in dict.fromkeys(name for line in records for name in line["figures"]):
+                logged = [line for line in records if name in line["figures"]]
+                values = [line["figures"][name] for line in logged]
+                label = METRIC_LABELS.get(name, name)
+                series_by_label.setdefault(label, []).append(
+                    Series(task if len(runs) == 1 else run.name, places(logged), values)
+                )
     return [
         lines(
             f"figure-{number}",
@@ -134,106 +145,109 @@ def figure_charts(runs: Sequence[Run]) -> list[Chart]:
             epoch_axis(series),
             Axis(name, from_zero=True),
         )
-        for number, (name, series) in enumerate(found.items(), 1)
+        for number, (name, series) in enumerate(series_by_label.items(), 1)
     ]
 
 
 def time_charts(runs: Sequence[Run]) -> list[Chart]:
-    """The error against time: the test error where all have watched it, else what the last task watched."""
-    begun = [run for run in runs if run.epochs]
-    if not begun:
+    """Plot the test error against time, or the last task's monitored metric if a run did not record the test error."""
+    started = [run for run in runs if run.epochs]
+    if not started:
         return []
-    tested = all(any("test_error" in line for line in run.epochs) for run in begun)
-    part = held_out(begun)
-    quantity = f"{part} error" if tested else begun[0].epochs[-1]["quantity"]
-    virtual = all("virtual_clock" in line for run in begun for line in run.epochs)
+    has_test_error = all(any("test_error" in line for line in run.epochs) for run in started)
+    split = held_out(started)
+    quantity = f"{split} error" if has_test_error else started[0].epochs[-1]["quantity"]
+    virtual = all("virtual_clock" in line for run in started for line in run.epochs)
     series = []
-    for run in begun:
-        found = [e for e in run.epochs if ("test_error" in e if tested else last_task(run, e, quantity))]
-        errors = percent(found) if tested else [line["error"] for line in found]
+    for run in started:
+        records = [e for e in run.epochs if ("test_error" in e if has_test_error else last_task(run, e, quantity))]
+        errors = percent(records) if has_test_error else [line["error"] for line in records]
         series += (
-            [Series(run.name if len(runs) > 1 else found[-1]["task"], times(run, found, virtual=virtual), errors)]
-            if found
+            [Series(run.name if len(runs) > 1 else records[-1]["task"], times(run, records, virtual=virtual), errors)]
+            if records
             else []
         )
-    if not any(len(one.x) > 1 for one in series):
+    if not any(len(curve.x) > 1 for curve in series):
         return []
-    clock = Axis("virtual seconds" if virtual else "seconds of training")
-    note = "Time of the simulated cluster since the run began." if virtual else "Wall-clock time since training began."
-    title = f"{quantity[:1].upper()}{quantity[1:]} against time"
-    return [lines("against-time", title, note, series, clock, error_axis(part) if tested else Axis(quantity))]
+    time_axis = Axis("virtual time (s)" if virtual else "training time (s)")
+    note = "Time on the simulated cluster since the run began." if virtual else "Wall-clock time since training began."
+    title = f"{quantity[:1].upper()}{quantity[1:]} vs. time"
+    return [
+        lines("against-time", title, note, series, time_axis, error_axis(split) if has_test_error else Axis(quantity))
+    ]
 
 
 def step_charts(runs: Sequence[Run]) -> list[Chart]:
-    """The loss of the updates of one run, within its epochs."""
+    """Plot the minibatch loss against the training step. Return an empty list unless there is exactly one run."""
     if len(runs) != 1 or not runs[0].steps:
         return []
     series = [
-        Series(task, [at for at, _ in points], [loss for _, loss in points], markers=False)
+        Series(task, [step for step, _ in points], [loss for _, loss in points], markers=False)
         for task, points in runs[0].steps.items()
     ]
-    note = "Of the updates that the first rank made, as means of up to a hundred parts of each task."
-    steps = Axis("update of the task")
-    return [lines("steps", "Loss of the minibatches", note, series, steps, Axis("loss", log=positive(series)))]
+    note = "Loss on the first rank, averaged into at most 100 points per task."
+    steps = Axis("training step")
+    return [lines("steps", "Minibatch loss", note, series, steps, Axis("loss", log=positive(series)))]
 
 
 NOTES = {
-    "reconstruction error": "Squared error of a minibatch's reconstruction, summed over the visible units, mean over "
-    "the epoch's examples: what contrastive divergence lowers.",
-    "reconstruction loss": "Cross-entropy of a minibatch's examples and what is made of corrupted ones (of Gaussian "
-    "units half the squared error), summed over the visible units, mean over the epoch's examples.",
-    "loss": "Cross-entropy of the minibatches (of a regression, half the squared error of standardised targets), mean "
-    "over the epoch's examples.",
-    "distance of copies": "Root of the summed squared differences between both copies of the layers at the cuts, for "
-    "all examples, as a part of the copies' own size.",
-    "examples left out": "What workers had not pushed when a quorum of them ended the epoch.",
-    "RMS error": "Root of the mean squared difference between outputs and targets, over all training examples.",
+    "reconstruction error": "Squared reconstruction error, summed over the visible units and averaged over the "
+    "epoch's examples. Contrastive divergence tends to reduce it.",
+    "reconstruction loss": "Cross-entropy between each example and the reconstruction of its corrupted version (half "
+    "the squared error for Gaussian units), summed over the visible units and averaged over the epoch's examples.",
+    "loss": "Training cross-entropy (for regression, half the squared error on standardized targets), averaged over "
+    "the epoch's examples.",
+    METRIC_LABELS["distance of copies"]: "L2 distance between the two copies of the activations at the partition "
+    "boundaries, over all examples, relative to the norm of the copies.",
+    METRIC_LABELS["examples left out"]: "Examples whose updates had not been pushed when a quorum of workers ended "
+    "the epoch.",
+    "RMS error": "Root mean squared difference between outputs and targets, over all training examples.",
 }
 
 
-def error_axis(part: str) -> Axis:
-    """The error on a part of the data."""
-    return Axis(f"{part} error, %", from_zero=True)
+def error_axis(split: str) -> Axis:
+    """Return the axis for the error, in percent, on the dataset `split`, such as "test"."""
+    return Axis(f"{split} error (%)", from_zero=True)
 
 
 def epoch_axis(series: Sequence[Series]) -> Axis:
-    """The axis of the epochs, without halves of them."""
-    last = max(int(place) for one in series for place in one.x)
-    return Axis("epoch", ticks=tuple(range(1, last + 1)) if last <= FEW_EPOCHS else ())
+    """Return the epoch axis, with integer ticks if there are few epochs."""
+    last = max(int(epoch) for curve in series for epoch in curve.x)
+    return Axis("epoch", ticks=tuple(range(1, last + 1)) if last <= MAX_EPOCH_TICKS else ())
 
 
 def short(task: str) -> str:
-    """The name of a task without the sizes, which differ from run to run."""
+    """Return a task's name without the layer sizes, which differ between runs: "layer 1" for "layer 1 (64-30)"."""
     return task.partition(" (")[0]
 
 
 def places(epochs: Sequence[Json]) -> list[float]:
-    """Their numbers, from 1."""
+    """Return the 1-based epoch number of each epoch record."""
     return [line["epoch"] + 1 for line in epochs]
 
 
 def last_task(run: Run, line: Json, quantity: str) -> bool:
-    """Whether an epoch is of the last task of its run, and watched this quantity."""
+    """Return whether the epoch record `line` belongs to the run's last task and monitors the metric `quantity`."""
     return bool(line["task"] == run.epochs[-1]["task"] and line["quantity"] == quantity)
 
 
 def times(run: Run, epochs: Sequence[Json], *, virtual: bool) -> list[float]:
-    """When the epochs ended: virtual seconds, or seconds of training, those of the tasks before included."""
+    """Return the time in seconds at which each epoch ended: virtual time, or training time including earlier tasks."""
     if virtual:
         return [line["virtual_clock"] for line in epochs]
-    before, total = dict[str, float](), 0.0
+    start_times, total = dict[str, float](), 0.0
     for task in run.tasks:
-        before[task] = total
+        start_times[task] = total
         total += next((line["seconds"] for line in reversed(run.course(task))), 0.0)
-    return [before[line["task"]] + line["seconds"] for line in epochs]
+    return [start_times[line["task"]] + line["seconds"] for line in epochs]
 
 
 def percent(epochs: Sequence[Json]) -> list[float]:
-    """Their test errors."""
+    """Return the test error of each epoch record, in percent."""
     return [100 * line["test_error"] for line in epochs]
 
 
 def positive(series: Sequence[Series]) -> bool:
-    """Whether all values can stand on a logarithmic axis, and are worth one."""
-    values = [value for one in series for value in one.y if value is not None]
+    """Return whether a log axis suits the series: all values are positive and span a factor of more than 20."""
+    values = [value for curve in series for value in curve.y if value is not None]
     return bool(values) and min(values) > 0 and max(values) > 20 * min(values)

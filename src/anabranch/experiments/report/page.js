@@ -4,57 +4,57 @@
   const system = window.matchMedia('(prefers-color-scheme: dark)');
   const touch = window.matchMedia('(pointer: coarse)');
   const button = document.getElementById('theme');
-  const paper = 640; // CSS pixels: the width of a printed chart
+  const printWidth = 640; // Width of a printed chart, in CSS pixels.
   const config = {
     displaylogo: false,
     responsive: true,
     displayModeBar: window.matchMedia('(hover: hover)').matches ? 'hover' : false,
-    modeBarButtons: [['zoom2d', 'pan2d', 'resetScale2d', 'toImage']], // and none that sends a chart anywhere
+    modeBarButtons: [['zoom2d', 'pan2d', 'resetScale2d', 'toImage']], // No button uploads the chart.
   };
-  let chosen = null;
+  let selectedTheme = null;
 
-  const theme = () => chosen || (system.matches ? 'dark' : 'light');
+  const theme = () => selectedTheme || (system.matches ? 'dark' : 'light');
   const charts = () => data.charts.map((chart) => document.getElementById(chart.id));
 
-  function label() {
+  function updateButton() {
     button.textContent = theme() === 'dark' ? 'Light' : 'Dark';
-    button.setAttribute('aria-label', `Show the page in ${theme() === 'dark' ? 'light' : 'dark'} colours`);
+    button.setAttribute('aria-label', `Switch to the ${theme() === 'dark' ? 'light' : 'dark'} theme`);
   }
 
-  async function unpack(packed) {
+  async function loadPlotly(packed) {
     const bytes = Uint8Array.from(atob(packed.textContent), (letter) => letter.charCodeAt(0));
     const script = document.createElement('script');
     script.textContent = await new Response(new Blob([bytes]).stream().pipeThrough(new DecompressionStream('gzip'))).text();
     document.head.append(script);
   }
 
-  function colour(traces, colours) {
+  function applyColors(traces, colors) {
     traces.forEach((trace, n) => {
-      if (!colours[n]) return;
-      for (const part of [trace.marker, trace.line, trace.error_y]) if (part) part.color = colours[n];
+      if (!colors[n]) return;
+      for (const part of [trace.marker, trace.line, trace.error_y]) if (part) part.color = colors[n];
     });
   }
 
-  function paint(name) {
+  function applyTheme(name) {
     charts().forEach((chart, n) => {
-      colour(chart.data, data.charts[n].colours[name]);
+      applyColors(chart.data, data.charts[n].colors[name]);
       Plotly.relayout(chart, { template: data.themes[name] });
     });
   }
 
-  function repaint() {
-    label();
-    paint(theme());
+  function refreshTheme() {
+    updateButton();
+    applyTheme(theme());
   }
 
-  // A finger on a chart scrolls the page; a mouse selects a part to look at.
-  async function draw({ id, figure, colours }) {
+  // On a touch screen, dragging scrolls the page. With a mouse, dragging zooms the chart.
+  async function draw({ id, figure, colors }) {
     const layout = { ...figure.layout, template: data.themes[theme()], dragmode: touch.matches ? false : 'zoom' };
-    // Older versions of the library ignore this, but their Python side would refuse it.
+    // Set here because older versions of plotly.js ignore maxheight, whereas their Python validator rejects it.
     layout.legend = { ...layout.legend, maxheight: 300 };
-    colour(figure.data, colours[theme()]);
+    applyColors(figure.data, colors[theme()]);
     const chart = await Plotly.newPlot(id, figure.data, layout, config);
-    // A legend of many rows, as on a phone, must not take its room from the curves.
+    // Grow the chart when the legend has many rows, as on a phone, so that the plot area keeps its size.
     const legend = chart.querySelector('.legend .bg')?.getBoundingClientRect().height ?? 0;
     const height = figure.layout.height + (legend > 60 ? Math.round(legend) - 30 : 0);
     chart.style.height = `${height}px`;
@@ -62,7 +62,7 @@
   }
 
   try {
-    if (data.charts.length) await unpack(document.getElementById('library'));
+    if (data.charts.length) await loadPlotly(document.getElementById('library'));
   } catch {
     document.getElementById('undrawn').hidden = false;
     for (const chart of charts()) {
@@ -73,21 +73,21 @@
   }
 
   button.hidden = false;
-  label();
+  updateButton();
   button.addEventListener('click', () => {
-    chosen = theme() === 'dark' ? 'light' : 'dark';
-    document.documentElement.dataset.theme = chosen;
-    repaint();
+    selectedTheme = theme() === 'dark' ? 'light' : 'dark';
+    document.documentElement.dataset.theme = selectedTheme;
+    refreshTheme();
   });
-  system.addEventListener('change', repaint);
+  system.addEventListener('change', refreshTheme);
   data.charts.forEach(draw);
 
   window.addEventListener('beforeprint', () => {
-    paint('light');
-    for (const chart of charts()) Plotly.relayout(chart, { width: paper, autosize: false });
+    applyTheme('light');
+    for (const chart of charts()) Plotly.relayout(chart, { width: printWidth, autosize: false });
   });
   window.addEventListener('afterprint', () => {
-    paint(theme());
+    applyTheme(theme());
     for (const chart of charts()) Plotly.relayout(chart, { width: null, autosize: true });
   });
 })();

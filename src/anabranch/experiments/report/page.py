@@ -1,4 +1,4 @@
-"""What a page is: a verdict, a few key figures, and sections of charts, pictures and tables. Plain data."""
+"""Dataclasses that describe an HTML report (headline, summary tiles and sections), and its color assignment."""
 
 import colorsys
 import itertools
@@ -6,18 +6,18 @@ from dataclasses import dataclass
 from typing import Any
 
 Figure = dict[str, Any]
-"""A plotly figure as JSON has it: "data" and "layout"."""
+"""A plotly figure in its JSON form, with the keys "data" and "layout"."""
 
 
 @dataclass(frozen=True)
 class Table:
-    """Rows of text under heads; the first cell of a row is its head.
+    """A table of text. The first cell of each row is the row header.
 
     Attributes:
-        caption: what it shows.
-        heads: of the columns.
-        rows: each as long as `heads`.
-        words: they are no numbers to be compared, and stand on the left.
+        caption: Caption above the table.
+        heads: Column headers.
+        rows: Rows of cells, each as long as `heads`.
+        words: Whether the cells hold text rather than numbers, and are therefore left-aligned.
     """
 
     caption: str
@@ -28,14 +28,14 @@ class Table:
 
 @dataclass(frozen=True)
 class Chart:
-    """An interactive chart, with its numbers.
+    """An interactive chart and its data table.
 
     Attributes:
-        name: no two of a page have the same; letters, digits and hyphens.
-        title: above it.
-        note: what to see in it, in a sentence or two.
-        figure: for plotly.
-        numbers: the same as a table.
+        name: HTML id, unique within the report. Letters, digits and hyphens only.
+        title: Heading above the chart.
+        note: Caption of one or two sentences.
+        figure: Plotly figure.
+        numbers: Table of the plotted data.
     """
 
     name: str
@@ -47,18 +47,18 @@ class Chart:
 
 @dataclass(frozen=True)
 class Picture:
-    """An image made of pixels.
+    """A PNG image with its heading and caption.
 
     Attributes:
-        title: above it.
-        note: what to see in it.
-        alt: what those hear who do not see it.
-        png: its bytes.
-        size: (width, height) in which it is shown, at most, in CSS pixels.
-        numbers: what can be told of it in numbers.
-        wide: it has a row to itself; else there are three in a row.
-        smooth: its pixels are not to be seen.
-        colours: what its colours stand for, with their numbers; charts use them for nothing else.
+        title: Heading above the image.
+        note: Caption of the image.
+        alt: Alternative text for screen readers.
+        png: PNG-encoded image.
+        size: Maximum display size (width, height) in CSS pixels.
+        numbers: Table of statistics about the image, if any.
+        wide: Whether the image fills a row. Otherwise, three images share a row.
+        smooth: Whether the browser interpolates when it scales the image, instead of showing the pixels.
+        colours: Pairs (meaning, palette index) of the image's colors. Charts use these colors for nothing else.
     """
 
     title: str
@@ -74,7 +74,7 @@ class Picture:
 
 @dataclass(frozen=True)
 class Badge:
-    """A small picture with a few words under it."""
+    """A thumbnail image with a few lines of text below it."""
 
     alt: str
     png: bytes
@@ -83,7 +83,7 @@ class Badge:
 
 @dataclass(frozen=True)
 class Tags:
-    """Small pictures in rows, and the same as a table."""
+    """A gallery of thumbnails, with a table of the same examples."""
 
     title: str
     note: str
@@ -93,7 +93,7 @@ class Tags:
 
 @dataclass(frozen=True)
 class Finding:
-    """Whether a paper's claim was reproduced, the claim, and the figures that say so."""
+    """A paper's claim, whether it was reproduced, and the evidence for that outcome."""
 
     outcome: str
     claim: str
@@ -105,14 +105,14 @@ Part = Chart | Picture | Tags | Table | Finding
 
 @dataclass(frozen=True)
 class Section:
-    """A heading, sentences, and what they are about. One without parts says why there is nothing to show.
+    """A section of a report: a heading, paragraphs, and charts, images or tables.
 
     Attributes:
-        name: no two of a page have the same; letters, digits and hyphens.
-        title: above it.
-        text: paragraphs.
-        parts: what is shown.
-        dense: the parts are many small tables, to be set in columns.
+        name: HTML id, unique within the report. Letters, digits and hyphens only.
+        title: Heading of the section.
+        text: Paragraphs below the heading. If there are no parts, they explain why.
+        parts: Charts, images, tables and findings, in display order.
+        dense: Whether the parts are many small tables, which are laid out in columns.
     """
 
     name: str
@@ -124,7 +124,7 @@ class Section:
 
 @dataclass(frozen=True)
 class Tile:
-    """A key figure, and what it is."""
+    """A summary tile at the top of a report, which shows one labeled value."""
 
     label: str
     value: str
@@ -133,15 +133,15 @@ class Tile:
 
 @dataclass(frozen=True)
 class Page:
-    """All of a page.
+    """The complete content of an HTML report.
 
     Attributes:
-        kind: "Run", "Simulation" and so on.
-        title: of the document.
-        verdict: the heading: what came out.
-        lede: what was done, in a sentence or two.
-        tiles: the key figures.
-        sections: in order.
+        kind: Type of report, such as "Run" or "Simulation".
+        title: Title of the HTML document.
+        verdict: Headline that states the main result.
+        lede: One or two sentences that describe what was run.
+        tiles: Summary tiles below the headline.
+        sections: Sections in display order.
     """
 
     kind: str
@@ -152,49 +152,48 @@ class Page:
     sections: tuple[Section, ...]
 
 
-# One colour for each thing on a page, and one thing for each colour.
-#
-# A trace's "meta" names what its colour stands for: one name, a name for each bar, or "" for a mere quantity. The first
-# four colours are Okabe and Ito's ("Color Universal Design", 2008), which the colour-blind can tell apart.
-
-
+# The first four colors are from Okabe and Ito's colorblind-safe palette ("Color Universal Design", 2008).
 LIGHT = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#AD9200", "#6A3FB5", "#7A4520", "#00A0C0", "#B0123F", "#4F6B00")
 DARK = ("#4A9FE8", "#FF8A4C", "#2FC79A", "#F0AED2", "#F0E442", "#A585F5", "#B8977A", "#8FEAF5", "#F2506E", "#8DB52E")
-BLUE, VERMILLION, GREEN, YELLOW, VIOLET = 0, 1, 2, 4, 5  # their places in both
-SIGNS = ("negative values", BLUE), ("positive values", VERMILLION)  # in pictures of weights
+BLUE, VERMILLION, GREEN, YELLOW, VIOLET = 0, 1, 2, 4, 5  # Indices into both palettes.
+SIGNS = ("negative values", BLUE), ("positive values", VERMILLION)  # Colors used in images of weights.
 NEUTRAL = {"light": "#434C56", "dark": "#C9D0D6"}
-GREY = "#808890"  # of what a series is compared with; seen on both grounds
-GOLDEN = 0.381966  # of a turn: hues that are so far apart never meet again
+GREY = "#808890"  # Color of reference series, visible in both themes.
+GOLDEN_ANGLE = 0.381966  # The golden angle as a fraction of a turn. Hues spaced by it never repeat.
 
 
 def meanings(page: Page) -> dict[str, int]:
-    """The number of each thing's colour. Pictures and heat maps are painted already, so they keep theirs."""
+    """Assign a distinct palette index to each series name, so that a color has one meaning throughout the report.
+
+    Images and heat maps have fixed colors, so their indices are reserved.
+    """
     parts = [part for section in page.sections for part in section.parts]
     traces = [trace for part in parts if isinstance(part, Chart) for trace in part.figure["data"]]
     fixed = dict(pair for part in parts if isinstance(part, Picture) for pair in part.colours)
     taken = {*fixed.values(), *(VIOLET for trace in traces if trace["type"] == "heatmap")}
     free = (number for number in itertools.count() if number not in taken)
-    names = dict.fromkeys(name for trace in traces for name in _names(trace) if name)
+    names = dict.fromkeys(name for trace in traces for name in _color_names(trace) if name)
     return {name: fixed[name] if name in fixed else next(free) for name in names}
 
 
-def paints(trace: Figure, numbers: dict[str, int], theme: str) -> str | list[str] | None:
-    """The colour of a trace, or of each of its bars; None where it has its own."""
+def paints(trace: Figure, color_indices: dict[str, int], theme: str) -> str | list[str] | None:
+    """Return the color of a plotly trace, a list with one color per bar, or None if the trace sets its color itself."""
     if "meta" not in trace:
         return None
-    found = [colour(numbers[name], theme) if name else NEUTRAL[theme] for name in _names(trace)]
-    return found[0] if isinstance(trace["meta"], str) else found
+    colors = [colour(color_indices[name], theme) if name else NEUTRAL[theme] for name in _color_names(trace)]
+    return colors[0] if isinstance(trace["meta"], str) else colors
 
 
-def colour(number: int, theme: str) -> str:
-    """A colour on "light" or "dark" ground. Where the chosen ones run out, new ones are mixed."""
-    chosen, lightness = (LIGHT, 0.26) if theme == "light" else (DARK, 0.6)
-    if number < len(chosen):
-        return chosen[number]
-    mixed = colorsys.hls_to_rgb(number * GOLDEN % 1, lightness + 0.08 * (number % 3), 0.6)
-    return "#" + "".join(f"{round(255 * part):02X}" for part in mixed)
+def colour(index: int, theme: str) -> str:
+    """Return the color at a palette index for the "light" or "dark" theme. Colors beyond the palette are generated."""
+    palette, lightness = (LIGHT, 0.26) if theme == "light" else (DARK, 0.6)
+    if index < len(palette):
+        return palette[index]
+    rgb = colorsys.hls_to_rgb(index * GOLDEN_ANGLE % 1, lightness + 0.08 * (index % 3), 0.6)
+    return "#" + "".join(f"{round(255 * channel):02X}" for channel in rgb)
 
 
-def _names(trace: Figure) -> list[str]:
+def _color_names(trace: Figure) -> list[str]:
+    """Return the names that determine a trace's colors: one name, one name per bar, or "" for the neutral color."""
     meta = trace.get("meta", [])
     return [meta] if isinstance(meta, str) else list(meta)

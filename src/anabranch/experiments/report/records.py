@@ -1,4 +1,4 @@
-"""The content of a run directory, arranged for its report. Missing files give None or empty values."""
+"""Loading of a run directory for its HTML report. Missing files result in None or empty values."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -12,24 +12,24 @@ from safetensors import SafetensorError, safe_open
 from anabranch.training.run_directory import RunDirectory, read_json, unreadable_error
 
 Json = dict[str, Any]
-BINS = 100  # points of a curve of steps
+BINS = 100  # Maximum number of points in a curve of minibatch losses.
 
 
 @dataclass(frozen=True)
 class Run:
-    """What a run's folder holds.
+    """The contents of a run directory.
 
     Attributes:
-        folder: of the run.
-        name: of the run, for people.
-        config: all options, in groups.
-        summary: the results; None of a run that has not ended.
-        epochs: the record's lines of epochs, in order.
-        steps: of each task, (step, mean loss) of `BINS` parts of its updates at most.
-        traffic: of each task whose workers went at their own pace, what that came to.
-        environment: versions and machine.
-        evaluation: what the classifier made of what was held out.
-        row: the figures of virtual time, of a run inside a simulation.
+        folder: Path of the run directory.
+        name: Display name of the run.
+        config: All options, by group.
+        summary: Final results, or None if the run has not finished.
+        epochs: Epoch records, in order.
+        steps: Up to `BINS` pairs (step, mean loss) for each task.
+        traffic: Push, fetch and staleness statistics for each asynchronous task.
+        environment: Software versions and hardware.
+        evaluation: Evaluation results on the held-out set.
+        row: Virtual-time metrics, if the run is part of a simulation.
     """
 
     folder: Path
@@ -45,36 +45,37 @@ class Run:
 
     @property
     def tasks(self) -> list[str]:
-        """Their names, in order."""
+        """The names of the run's training tasks, in order."""
         return list(dict.fromkeys([line["task"] for line in self.epochs] + list(self.steps)))
 
     @property
     def strategy(self) -> str:
-        """By which it was trained, and fine-tuned if that had its own."""
-        then = self.config.get("finetuning", {}).get("finetune_strategy")
+        """The name of the training strategy, followed by the fine-tuning strategy if one was set."""
+        finetuning = self.config.get("finetuning", {}).get("finetune_strategy")
         training: str = self.config["parallel"]["strategy"]
-        return f"{training}, then {then}" if then else training
+        return f"{training}, then {finetuning}" if finetuning else training
 
     @property
     def held_out(self) -> str:
-        """The part of the data on which it was measured: "test" or "validation"."""
+        """The dataset split on which the run was evaluated: "test" or "validation"."""
         training = self.config.get("training", {})
-        watched = "patience" in training or training.get("keep") == "best"  # then training has looked at it
-        return "validation" if self.config["data"].get("validation_fraction") and not watched else "test"
+        # Early stopping and best-checkpoint selection use up the validation set, so the test set is reported.
+        selects_on_validation = "patience" in training or training.get("keep") == "best"
+        return "validation" if self.config["data"].get("validation_fraction") and not selects_on_validation else "test"
 
     def course(self, task: str) -> list[Json]:
-        """The epochs of a task."""
+        """Return the epoch records of `task`."""
         return [line for line in self.epochs if line["task"] == task]
 
 
 def held_out(runs: Sequence[Run]) -> str:
-    """The part of the data on which runs were measured: "test", "validation", or "held-out" where they differ."""
-    parts = {run.held_out for run in runs}
-    return parts.pop() if len(parts) == 1 else "held-out"
+    """Return the split on which `runs` were evaluated: "test", "validation", or "held-out" if the runs differ."""
+    splits = {run.held_out for run in runs}
+    return splits.pop() if len(splits) == 1 else "held-out"
 
 
 def read_run(folder: Path, name: str = "", *, steps: bool = True) -> Run:
-    """Read a finished or unfinished run. It is faster without the losses of its `steps`."""
+    """Read a finished or unfinished run. Pass `steps=False` to skip the per-step losses, which is faster."""
     directory = RunDirectory(folder)
     epochs, losses, traffic = _group_record(directory, steps=steps)
     return Run(
@@ -94,7 +95,7 @@ def read_run(folder: Path, name: str = "", *, steps: bool = True) -> Run:
 def _group_record(
     directory: RunDirectory, *, steps: bool
 ) -> tuple[list[Json], dict[str, list[float]], dict[str, Json]]:
-    """Return the epoch lines, the step losses of each task, and the traffic line of each task."""
+    """Read the run's log, and return its epoch records, step losses by task, and traffic records by task."""
     epochs, losses, traffic = list[Json](), dict[str, list[float]](), dict[str, Json]()
     for line in directory.read_record(steps=steps):
         if line["kind"] == "step":
@@ -107,14 +108,14 @@ def _group_record(
 
 
 def binned(losses: Sequence[float]) -> list[tuple[float, float]]:
-    """(number of the last step, mean loss) of parts of about equal size."""
-    parts = np.array_split(np.asarray(losses, dtype=np.float64), min(BINS, len(losses)) or 1)
-    ends = np.cumsum([len(part) for part in parts])
-    return [(float(end), float(part.mean())) for end, part in zip(ends, parts, strict=True) if len(part)]
+    """Average `losses` in up to `BINS` bins of about equal size, and return (last step, mean loss) for each bin."""
+    bins = np.array_split(np.asarray(losses, dtype=np.float64), min(BINS, len(losses)) or 1)
+    ends = np.cumsum([len(values) for values in bins])
+    return [(float(end), float(values.mean())) for end, values in zip(ends, bins, strict=True) if len(values)]
 
 
 def read_tensors(path: Path, endings: Sequence[str] = ("",)) -> dict[str, NDArray[Any]]:
-    """Return the tensors whose names end in one of `endings`, sorted by name. A missing file has none."""
+    """Return the tensors whose names end in one of `endings`, sorted by name. Return {} if the file is missing."""
     if not path.is_file():
         return {}
     try:

@@ -1,4 +1,4 @@
-"""The page of one run."""
+"""The HTML report of a single training run."""
 
 from collections.abc import Sequence
 from pathlib import Path
@@ -13,127 +13,153 @@ from anabranch.training.run_directory import RunDirectory
 from anabranch.utils.charts import Axis, Series, format_value
 from anabranch.utils.formatting import amount, counted, likelihood_lines, regression_text, seconds_text
 
-# What the classifier took for what: the confusion matrix, and the examples about which it is most wrong.
-
-
-PLACES = {"file": "file", "line": "line of the table", "index": "index in the data"}  # as of `data.origin`
-MOST_WRITTEN = 20  # classes of a matrix whose cells have room for their counts
-SIDE = 440  # pixels
+# Column headers for the keys by which `data.origin` locates an example.
+ORIGIN_HEADERS = {"file": "file", "line": "line in the file", "index": "dataset index"}
+MAX_ANNOTATED_CLASSES = 20  # With more classes, the counts do not fit into the cells of the confusion matrix.
+CONFUSION_HEIGHT = 440  # pixels
 
 
 def mistakes_section(run: Run) -> Section:
-    """The classifier's mistakes."""
-    found = run.evaluation
-    if found and "regression" in found:
-        return regression_section(found, run.held_out)
-    if found is None or "confusion" not in found:
-        return Section("mistakes", "What it mistook", (reason(run),))
+    """Build the evaluation section: confusion matrix, per-class scores and misclassified examples."""
+    evaluation = run.evaluation
+    if evaluation and "regression" in evaluation:
+        return regression_section(evaluation, run.held_out)
+    if evaluation is None or "confusion" not in evaluation:
+        return Section("mistakes", "Evaluation", (reason(run),))
     parts: list[Chart | Tags | Table] = []
-    names = found.get("class_names")  # None of runs of release 0.1.0
-    if found["confusion"]:
-        parts.append(confusion_chart(found["confusion"], names))
-    if found.get("scores") and names:
-        columns = [["-" if one is None else f"{one:.3f}" for one in scores] for scores in found["scores"].values()]
-        caption = "Scores of each class" + ("" if found["auc"] is None else f"; AUC {found['auc']:.3f}")
+    names = evaluation.get("class_names")  # Release 0.1.0 did not save class names.
+    if evaluation["confusion"]:
+        parts.append(confusion_chart(evaluation["confusion"], names))
+    if evaluation.get("scores") and names:
+        columns = [["-" if x is None else f"{x:.3f}" for x in scores] for scores in evaluation["scores"].values()]
+        caption = "Per-class scores" + ("" if evaluation["auc"] is None else f" (AUC {evaluation['auc']:.3f})")
         parts.append(Table(caption, ("class", "precision", "recall", "F1"), tuple(zip(names, *columns, strict=True))))
     mistakes = [
-        one | ({key: names[one[key]] for key in ("label", "predicted")} if names else {}) for one in found["mistakes"]
+        mistake | ({key: names[mistake[key]] for key in ("label", "predicted")} if names else {})
+        for mistake in evaluation["mistakes"]
     ]
     parts += worst(run.folder, mistakes, run.held_out)
-    right = found["examples"] - found["wrong"]
-    examples = f"{found['examples']:,} {run.held_out} examples"
-    text = f"Of {examples}, {right:,} were classified rightly and {found['wrong']:,} were not."
-    return Section("mistakes", "What it mistook", (text,), tuple(parts))
+    n_correct = evaluation["examples"] - evaluation["wrong"]
+    examples = f"{evaluation['examples']:,} {run.held_out} examples"
+    text = f"Of {examples}, {n_correct:,} were classified correctly and {evaluation['wrong']:,} incorrectly."
+    return Section("mistakes", "Evaluation", (text,), tuple(parts))
 
 
-def regression_section(found: Json, part: str) -> Section:
-    """Predictions against their targets, and the worst of them."""
-    targets, predicted = zip(*sorted(found["pairs"]), strict=True)
-    ends = [targets[0], targets[-1]]
+def regression_section(evaluation: Json, split: str) -> Section:
+    """Build the evaluation section of a regression run: predictions against targets, and the largest errors."""
+    targets, predicted = zip(*sorted(evaluation["pairs"]), strict=True)
+    limits = [targets[0], targets[-1]]
     series = [
-        Series(f"{part} examples", targets, predicted),
-        Series("exact", ends, ends, reference=True, markers=False),
+        Series(f"{split} examples", targets, predicted),
+        Series("perfect prediction", limits, limits, reference=True, markers=False),
     ]
     chart = lines(
         "predictions",
-        "Predictions and their targets",
-        f"Of {len(targets)} examples.",
+        "Predictions vs. targets",
+        f"Shows {len(targets)} examples.",
         series,
         Axis("target"),
         Axis("prediction"),
     )
     chart.figure["data"][0]["mode"], chart.figure["layout"]["hovermode"] = "markers", "closest"
-    place = next((name for name in PLACES if name in found["mistakes"][0]), "row")
-    rows = tuple((str(one[place]), amount(one["label"]), amount(one["predicted"])) for one in found["mistakes"])
-    table = _with_cells(
-        Table("The worst mistakes", (PLACES.get(place, place), "is", "predicted"), rows), found["mistakes"]
+    origin_key = next((name for name in ORIGIN_HEADERS if name in evaluation["mistakes"][0]), "row")
+    rows = tuple(
+        (str(mistake[origin_key]), amount(mistake["label"]), amount(mistake["predicted"]))
+        for mistake in evaluation["mistakes"]
     )
-    text = f"Of {found['examples']:,} {part} examples: {regression_text(found['regression'])}."
-    return Section("mistakes", "What it mistook", (text,), (chart, table))
+    table = _append_input_columns(
+        Table("Largest errors", (ORIGIN_HEADERS.get(origin_key, origin_key), "target", "prediction"), rows),
+        evaluation["mistakes"],
+    )
+    text = f"Results on {evaluation['examples']:,} {split} examples: {regression_text(evaluation['regression'])}."
+    return Section("mistakes", "Evaluation", (text,), (chart, table))
 
 
-def _with_cells(table: Table, mistakes: Sequence[Json]) -> Table:
-    """With the columns of the data, where the run has kept them."""
-    cells = [one.get("cells", {}) for one in mistakes]
-    rows = tuple((*row, *own.values()) for row, own in zip(table.rows, cells, strict=True))
-    return Table(table.caption, (*table.heads, *(cells[0] if cells else ())), rows)
+def _append_input_columns(table: Table, mistakes: Sequence[Json]) -> Table:
+    """Return `table` extended by each example's input columns, if the run saved them."""
+    inputs = [mistake.get("cells", {}) for mistake in mistakes]
+    rows = tuple((*row, *columns.values()) for row, columns in zip(table.rows, inputs, strict=True))
+    return Table(table.caption, (*table.heads, *(inputs[0] if inputs else ())), rows)
 
 
 def reason(run: Run) -> str:
-    """Why there is nothing to show."""
+    """Return a sentence that explains why the run has no classification results."""
     if run.evaluation is not None:
-        return "Nothing was classified: the run was unsupervised, or the data have no labels."
+        return "There are no classification results, because the run was unsupervised or the data has no labels."
     if run.summary is None:
-        return "The run has not ended: it will be evaluated then."
+        return "The run will be evaluated when it finishes."
     return (
-        "This run was made by an earlier version, which kept no evaluation.json: run it again to see its confusion "
-        "matrix and its worst mistakes."
+        "This run was created by an earlier version, which did not save evaluation.json. Run it again to see the "
+        "confusion matrix and the misclassified examples."
     )
 
 
 def confusion_chart(confusion: Sequence[Sequence[int]], names: Sequence[str] | None = None) -> Chart:
-    """The counts [own class, predicted class], by the classes' names.
+    """Plot the confusion matrix `confusion` [true class, predicted class] as a heat map, labeled with `names`.
 
-    The template has one scale for the mistakes, and grey for the rest.
+    Errors and correct predictions are separate traces, so that the color scale covers only the errors.
     """
     classes = list(names or map(str, range(len(confusion))))
     wrong = [[None if i == j or not n else n for j, n in enumerate(row)] for i, row in enumerate(confusion)]
-    right = [[n if i == j else None for j, n in enumerate(row)] for i, row in enumerate(confusion)]
-    written = len(classes) <= MOST_WRITTEN
-    shape = layout(Axis("predicted class"), Axis("true class")) | {"height": SIDE, "hovermode": "closest"}
-    shape["xaxis"] |= {"type": "category", "showgrid": False, "side": "bottom", "constrain": "domain"}
-    shape["yaxis"] |= {"type": "category", "showgrid": False, "autorange": "reversed", "constrain": "domain"}
-    traces = [_cells("mistakes", wrong, classes, written), _cells("right", right, classes, written)]
-    note = "Rows are what they are, columns what they were taken for. Colour shows mistakes; grey cells are right."
+    correct = [[n if i == j else None for j, n in enumerate(row)] for i, row in enumerate(confusion)]
+    show_counts = len(classes) <= MAX_ANNOTATED_CLASSES
+    figure_layout = layout(Axis("predicted class"), Axis("true class")) | {
+        "height": CONFUSION_HEIGHT,
+        "hovermode": "closest",
+    }
+    figure_layout["xaxis"] |= {"type": "category", "showgrid": False, "side": "bottom", "constrain": "domain"}
+    figure_layout["yaxis"] |= {"type": "category", "showgrid": False, "autorange": "reversed", "constrain": "domain"}
+    traces = [
+        _heatmap_trace("misclassified", wrong, classes, show_counts),
+        _heatmap_trace("correct", correct, classes, show_counts),
+    ]
+    note = "Rows are true classes and columns are predicted classes. Errors are colored; correct predictions are gray."
     rows = tuple((name, *map(str, row)) for name, row in zip(classes, confusion, strict=True))
-    table = Table("Confusion matrix: rows are the classes, columns what they were taken for", ("is", *classes), rows)
-    return Chart("confusion", "Confusion matrix", note, {"data": traces, "layout": shape}, table)
+    table = Table("Confusion matrix (rows: true class, columns: predicted class)", ("true class", *classes), rows)
+    return Chart("confusion", "Confusion matrix", note, {"data": traces, "layout": figure_layout}, table)
 
 
-def worst(folder: Path, mistakes: Sequence[Json], part: str) -> list[Tags | Table]:
-    """The worst mistakes in this `part` of the data: a table, and their images if they are some."""
-    place = next((name for name in PLACES if mistakes and name in mistakes[0]), None)  # earlier runs kept none
-    keys = [key for key in ("row", place, "label", "predicted") if key]
-    rows = [(*(str(one[key]) for key in keys), *map(_chance, _probabilities(one))) for one in mistakes]
-    where = (f"row of the {part} set", *([PLACES[place]] if place else []))
-    heads = (*where, "is", "taken for", "with probability", "probability of its own class")
-    table = _with_cells(Table("The worst mistakes", heads, tuple(rows)), mistakes)
+def worst(folder: Path, mistakes: Sequence[Json], split: str) -> list[Tags | Table]:
+    """Build a gallery of the worst misclassified examples, or only a table if the examples are not images."""
+    origin_key = next(
+        (name for name in ORIGIN_HEADERS if mistakes and name in mistakes[0]), None
+    )  # Older runs saved no origin.
+    keys = [key for key in ("row", origin_key, "label", "predicted") if key]
+    rows = [
+        (*(str(mistake[key]) for key in keys), *map(_format_probability, _probabilities(mistake)))
+        for mistake in mistakes
+    ]
+    origin_headers = (f"row in the {split} set", *([ORIGIN_HEADERS[origin_key]] if origin_key else []))
+    headers = (
+        *origin_headers,
+        "true class",
+        "predicted class",
+        "probability of predicted class",
+        "probability of true class",
+    )
+    table = _append_input_columns(Table("Misclassified examples", headers, tuple(rows)), mistakes)
     images = read_tensors(RunDirectory(folder).pictures, ("mistakes",)).get("mistakes")
     if images is None or not len(images):
-        return [table] if place else []
-    tags = [
+        return [table] if origin_key else []
+    thumbnails = [
         Badge(
-            f"a {one['label']} that was taken for a {one['predicted']}",
+            f"Image of class {mistake['label']}, misclassified as {mistake['predicted']}",
             png(image),
-            (f"{one['label']} → {one['predicted']}", _chance(one["probability"]), *_name(one)),
+            (
+                f"{mistake['label']} → {mistake['predicted']}",
+                _format_probability(mistake["probability"]),
+                *_file_name(mistake),
+            ),
         )
-        for one, image in zip(mistakes, images, strict=True)
+        for mistake, image in zip(mistakes, images, strict=True)
     ]
-    note = "What it is → what it was taken for, and how sure the classifier was of that. The worst come first."
-    return [Tags("The worst mistakes", note, tuple(tags), table)]
+    note = "True class → predicted class, with the predicted probability. The worst errors come first."
+    return [Tags("Misclassified examples", note, tuple(thumbnails), table)]
 
 
-def _cells(name: str, counts: Sequence[Sequence[int | None]], classes: Sequence[str], written: bool) -> Figure:
+def _heatmap_trace(
+    name: str, counts: Sequence[Sequence[int | None]], classes: Sequence[str], show_counts: bool
+) -> Figure:
     labels = [plain(name) for name in classes]
     text = {"text": [["" if n is None else format_value(n) for n in row] for row in counts], "texttemplate": "%{text}"}
     return {
@@ -148,27 +174,27 @@ def _cells(name: str, counts: Sequence[Sequence[int | None]], classes: Sequence[
         "zmax": max((n for row in counts for n in row if n), default=1),
         "showscale": False,
         "hoverongaps": False,
-        "hovertemplate": "is %{y}, taken for %{x}: %{z}<extra></extra>",
-        **(text if written else {}),
+        "hovertemplate": "true %{y}, predicted %{x}: %{z}<extra></extra>",
+        **(text if show_counts else {}),
     }
 
 
-def _name(one: Json) -> tuple[str, ...]:
-    """Of its file, without the folders."""
-    return (Path(one["file"]).name,) if "file" in one else ()
+def _file_name(mistake: Json) -> tuple[str, ...]:
+    """Return the base name of the example's file as a 1-tuple, or an empty tuple if it has no file."""
+    return (Path(mistake["file"]).name,) if "file" in mistake else ()
 
 
-def _probabilities(one: Json) -> tuple[float, float]:
-    return one["probability"], one["own_probability"]
+def _probabilities(mistake: Json) -> tuple[float, float]:
+    return mistake["probability"], mistake["own_probability"]
 
 
-def _chance(probability: float) -> str:
-    return f"{100 * probability:.1f} %"
+def _format_probability(probability: float) -> str:
+    return f"{100 * probability:.1f}%"
 
 
 def run_page(run: Run) -> Page:
-    """The page of a run, however far it got."""
-    found: list[Section | None] = [
+    """Build the report of a finished or unfinished run."""
+    optional_sections: list[Section | None] = [
         learning_section([run]),
         time_section(run),
         asynchrony_section(run),
@@ -176,18 +202,18 @@ def run_page(run: Run) -> Page:
         layers_section(run),
         setup_section(run.config, run.environment, (run.summary or {}).get("not_used", ())),
     ]
-    sections = tuple(section for section in found if section)
+    sections = tuple(section for section in optional_sections if section)
     headline = verdict(run)
     return Page("Run", f"{headline} · {run.name}", headline, lede(run), tiles(run), sections)
 
 
 def verdict(run: Run) -> str:
-    """What came out, in a few words."""
+    """Return the report's headline, which states the run's final metric or its progress."""
     summary = run.summary
     if summary is None:
         return f"Not finished: {counted(len(run.epochs), 'epoch')} so far"
     if summary["test_error"] is not None:
-        return f"{100 * summary['test_error']:.2f} % {run.held_out} error"
+        return f"{100 * summary['test_error']:.2f}% {run.held_out} error"
     if "regression" in summary:
         return regression_text(summary["regression"])
     if "likelihood" in summary:
@@ -198,40 +224,40 @@ def verdict(run: Run) -> str:
 
 
 def lede(run: Run) -> str:
-    """What was done, in a sentence."""
+    """Return the report's introduction, which names the model, dataset, strategy and backend."""
     options, summary = run.config["parallel"], run.summary
     servers = summary["servers"] if summary else 0
     with_servers = f" and {counted(servers, 'server')}" if servers else ""
-    every = f", every {options['every']} steps" if options.get("every") else ""
-    compressed = f", compressed ({options['compress']})," if options.get("compress") else ""
+    every = f", synchronizing every {counted(options['every'], 'step')}" if options.get("every") else ""
+    compressed = f", with {options['compress']} compression" if options.get("compress") else ""
     workers = counted(summary["workers"] if summary else options["workers"], "worker")
-    took = f" in {seconds_text(summary['seconds'])}" if summary else ""
+    duration = f" in {seconds_text(summary['seconds'])}" if summary else ""
     model, data = run.config["model"]["model"], run.config["data"]["data"]
-    read = f" What was read: {summary['read']}." if summary and summary.get("read") else ""
+    data_note = f" Data: {summary['read']}." if summary and summary.get("read") else ""
     return (
-        f"{model} learnt {data}{took}, with {options['strategy']}{every}{compressed} on {workers}{with_servers} "
-        f"({WORLDS.get(options['world'], options['world'])}).{read}"
+        f"Trained {model} on {data}{duration}, using {options['strategy']} on {workers}{with_servers} "
+        f"({BACKEND_LABELS.get(options['world'], options['world'])}){every}{compressed}.{data_note}"
     )
 
 
-WORLDS = {
+BACKEND_LABELS = {
     "single": "one process",
     "simulated": "simulated in one process",
-    "mpi": "processes of MPI",
-    "torch": "processes of torch.distributed",
+    "mpi": "MPI processes",
+    "torch": "torch.distributed processes",
 }
 
 
 def tiles(run: Run) -> tuple[Tile, ...]:
-    """The key figures."""
+    """Build the summary tiles: error, training time, throughput, workers and epochs."""
     summary, options = run.summary, run.config["parallel"]
     workers = Tile("Workers", str(summary["workers"] if summary else options["workers"]), run.strategy)
     if summary is None:
         return (workers, Tile("Epochs so far", str(len(run.epochs))))
     error = [] if summary["test_error"] is None else [_error_tile(run, summary)]
-    rate = Tile("Speed", f"{summary['samples_per_second'] or 0:,.0f}", "examples a second")
+    rate = Tile("Throughput", f"{summary['samples_per_second'] or 0:,.0f}", "examples per second")
     threads = counted(summary["threads"], "thread")
-    time = Tile("Training time", seconds_text(summary["seconds"]), f"{threads} a process, {summary['dtype']}")
+    time = Tile("Training time", seconds_text(summary["seconds"]), f"{threads} per process, {summary['dtype']}")
     epochs = " + ".join(str(task["epochs"]) for task in summary["tasks"])
     total = sum(task["epochs"] for task in summary["tasks"])
     return (
@@ -239,11 +265,15 @@ def tiles(run: Run) -> tuple[Tile, ...]:
         time,
         rate,
         workers,
-        Tile("Epochs", str(total), f"{epochs} of {len(summary['tasks'])} tasks" if summary["tasks"][1:] else ""),
+        Tile("Epochs", str(total), f"{epochs} in {len(summary['tasks'])} tasks" if summary["tasks"][1:] else ""),
     )
 
 
 def _error_tile(run: Run, summary: Json) -> Tile:
-    found = run.evaluation
-    note = f"{found['wrong']:,} of {found['examples']:,} wrong" if found and "wrong" in found else ""
-    return Tile(f"{run.held_out.capitalize()} error", f"{100 * summary['test_error']:.2f} %", note)
+    evaluation = run.evaluation
+    note = (
+        f"{evaluation['wrong']:,} of {evaluation['examples']:,} misclassified"
+        if evaluation and "wrong" in evaluation
+        else ""
+    )
+    return Tile(f"{run.held_out.capitalize()} error", f"{100 * summary['test_error']:.2f}%", note)

@@ -10,8 +10,9 @@ from anabranch.experiments.report.records import Json, Run
 from anabranch.simulation.charts import staleness_chart, time_shares_chart
 from anabranch.utils.charts import Axis, Series, format_value
 from anabranch.utils.formatting import digits, seconds_text
+from anabranch.utils.option_names import to_standard_name, to_standard_value
 
-NAMES = {
+ENVIRONMENT_LABELS = {
     "anabranch": "Anabranch",
     "python": "Python",
     "torch": "PyTorch",
@@ -24,52 +25,61 @@ NAMES = {
     "processor": "processor",
     "host": "host",
     "cores": "cores",
-    "commit": "git commit of the folder",
-    "began": "began",
+    "commit": "git commit of the working directory",
+    "began": "start time",
 }
 
 
 def setup_section(config: Mapping[str, Any], environment: Json | None, notes: Iterable[str] = ()) -> Section:
-    """Options and environment; and what was to be said of the data."""
+    """Build the section that lists a run's options and environment, preceded by `notes` about the data."""
     text = list(notes)
     if environment is None:
-        text.append("Versions and machine are not known: this was made by an earlier version, which kept none.")
+        text.append("The environment is unknown, because the version that created these results did not save it.")
     tables = [environment_table(environment)] if environment else []
-    return Section("setup", "How it was set up", tuple(text), (*tables, *option_tables(config)), dense=True)
+    return Section("setup", "Configuration", tuple(text), (*tables, *option_tables(config)), dense=True)
 
 
 def environment_table(environment: Json) -> Table:
-    """Versions and machine, where they are known."""
-    known = {NAMES.get(key, key): value for key, value in environment.items() if value is not None}
-    return pairs("Environment", "what", known)
+    """Build a table of the software versions and hardware, omitting unknown values."""
+    known = {ENVIRONMENT_LABELS.get(key, key): value for key, value in environment.items() if value is not None}
+    return pairs("Environment", "item", known)
 
 
 def option_tables(config: Mapping[str, Any]) -> list[Table]:
-    """All options, as `config.toml` has them, a table for each group."""
+    """Build one table of options for each group in `config.toml`, with standard option names and values."""
     return [
-        pairs(f"Options, [{group}]", "option", {f"--{name.replace('_', '-')}": v for name, v in options.items()})
+        pairs(
+            f"Options [{group}]",
+            "option",
+            {format_flag(name): to_standard_value(name, value) for name, value in options.items()},
+        )
         for group, options in config.items()
     ]
 
 
-def pairs(caption: str, what: str, values: Mapping[str, Any]) -> Table:
-    """Names and values, those of tables inside with dots between the names."""
-    rows = tuple((name, written(value)) for name, value in _flat(values))
-    return Table(caption, (what, "value"), rows, words=True)
+def format_flag(name: str) -> str:
+    """Return the standard command-line flag of a stored option name, such as "--backend" for "world"."""
+    return f"--{to_standard_name(name).replace('_', '-')}"
 
 
-def _flat(values: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
+def pairs(caption: str, name_header: str, values: Mapping[str, Any]) -> Table:
+    """Build a two-column table of names and values. Nested mappings are flattened to dotted names."""
+    rows = tuple((name, written(value)) for name, value in _flatten(values))
+    return Table(caption, (name_header, "value"), rows, words=True)
+
+
+def _flatten(values: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
     for name, value in values.items():
         if isinstance(value, list) and value and isinstance(value[0], Mapping):
-            value = {str(number): one for number, one in enumerate(value, 1)}
+            value = {str(number): item for number, item in enumerate(value, 1)}
         if isinstance(value, Mapping):
-            yield from ((f"{name}.{inner}", one) for inner, one in _flat(value))
+            yield from ((f"{name}.{inner}", item) for inner, item in _flatten(value))
         else:
             yield name, value
 
 
 def written(value: object) -> str:
-    """An option's value, as a person reads it."""
+    """Format an option's value for display."""
     if isinstance(value, bool):
         return str(value).lower()
     if isinstance(value, list):
@@ -78,36 +88,34 @@ def written(value: object) -> str:
 
 
 def time_section(run: Run) -> Section:
-    """Where the seconds of a run went."""
+    """Build the section that shows a run's training time per task and its error against time."""
     if not run.summary:
-        text = ("The run has not ended: the times of its tasks are not known yet.",)
-        return Section("time", "Where the time went", text, tuple(time_charts([run])))
+        text = ("The time per task will be available when the run finishes.",)
+        return Section("time", "Time breakdown", text, tuple(time_charts([run])))
     tasks = run.summary["tasks"]
     charts: list[Chart | Table] = [task_seconds(run.summary), *time_charts([run])]
     if run.row:
         charts.append(render_chart(time_shares_chart([run.row])))
-    return Section("time", "Where the time went", (), (*charts, task_table(tasks)))
+    return Section("time", "Time breakdown", (), (*charts, task_table(tasks)))
 
 
 def task_seconds(summary: Json) -> Chart:
-    """The seconds of each task, and of what else the process did."""
+    """Plot the time of each training task, and the time that the process spent outside training."""
     names = [task["task"] for task in summary["tasks"]]
     seconds: list[float | None] = [round(task["seconds"], 3) for task in summary["tasks"]]
     earlier = summary.get("earlier_seconds", 0.0)
-    rest = summary.get("process_seconds", 0.0) + earlier - sum(task["seconds"] for task in summary["tasks"])
-    if rest > 0:
-        names, seconds = [*names, "beside training"], [*seconds, round(rest, 3)]
-    note = "Beside training are the set-up, evaluation, and files; loading the data is not counted."
-    note += " The run was resumed: this is of its last process." if earlier else ""
+    overhead = summary.get("process_seconds", 0.0) + earlier - sum(task["seconds"] for task in summary["tasks"])
+    if overhead > 0:
+        names, seconds = [*names, "overhead"], [*seconds, round(overhead, 3)]
+    note = "Overhead is setup, evaluation and file I/O. Data loading is not included."
+    note += " The run was resumed, so the overhead covers only the time since the last resume." if earlier else ""
     series = [Series("seconds", names, seconds, neutral=True)]
-    return named_bars(
-        "task-seconds", "Seconds of each task", note, series, Axis("task"), Axis("seconds", from_zero=True)
-    )
+    return named_bars("task-seconds", "Time per task", note, series, Axis("task"), Axis("time (s)", from_zero=True))
 
 
 def task_table(tasks: Sequence[Json]) -> Table:
-    """What each task did, and how fast."""
-    heads = ("task", "epochs", "error at the end", "time", "examples/s", "GFLOP/s", "of the matrix products' limit")
+    """Build a table of each training task's epochs, final metric, time and throughput."""
+    headers = ("task", "epochs", "final metric", "time", "examples/s", "GFLOP/s", "share of peak matmul rate")
     rows = [
         (
             task["task"],
@@ -116,53 +124,53 @@ def task_table(tasks: Sequence[Json]) -> Table:
             seconds_text(task["seconds"]),
             format_value(task["samples_per_second"] and round(task["samples_per_second"])),
             format_value(task.get("gflop_per_second")),
-            _share(task.get("fraction_of_limit")),
+            _format_percent(task.get("fraction_of_limit")),
         )
         for task in tasks
     ]
-    return Table("The tasks of the run", heads, tuple(rows))
+    return Table("Training tasks", headers, tuple(rows))
 
 
-def _share(fraction: float | None) -> str:
-    return "–" if fraction is None else f"{digits(100 * fraction)} %"
+def _format_percent(fraction: float | None) -> str:
+    return "–" if fraction is None else f"{digits(100 * fraction)}%"
 
 
 def asynchrony_section(run: Run) -> Section | None:
-    """What asynchronous work came to; None where the workers went in step."""
+    """Build the section on staleness and parameter traffic. Return None if training was synchronous."""
     if not run.traffic:
         return None
-    charts = staleness_charts({task: one["staleness"] for task, one in run.traffic.items()})
+    charts = staleness_charts({task: stats["staleness"] for task, stats in run.traffic.items()})
     text = (
-        "Staleness is the number of pushes that a shard of the parameters has seen since the fetch from which a push "
-        "was computed.",
+        "The staleness of a push is the number of other pushes that a parameter shard received since the worker "
+        "fetched it.",
     )
-    return Section("staleness", "How stale it was", text, (*charts, traffic_table(run.traffic)))
+    return Section("staleness", "Staleness", text, (*charts, traffic_table(run.traffic)))
 
 
 def staleness_charts(histograms: Mapping[str, Mapping[str, int]]) -> list[Chart]:
-    """Render the staleness chart of named histograms; return an empty list if nothing was pushed."""
+    """Plot staleness histograms, one series per name. Return an empty list if there were no pushes."""
     spec = staleness_chart(histograms)
     return [render_chart(spec)] if spec else []
 
 
 def traffic_table(traffic: Mapping[str, Json]) -> Table:
-    """Fetches, pushes, and what became of each example."""
-    ended = any("left_out" in one["examples"] for one in traffic.values())  # by a quorum
-    fates = ("computed", "applied", "lost", *(("left_out",) if ended else ()))
-    told = (fate.replace("_", " ") for fate in fates)
-    heads = ("task", "pushes", "fetches", *told, "workers waited", "MB/s", "dead workers")
-    rows = [(task, *_figures(one, fates)) for task, one in traffic.items()]
-    return Table("Examples, pushes and traffic of each task", heads, tuple(rows))
+    """Build a table of each task's pushes, fetches, example counts, waiting time and failed workers."""
+    labels = {"computed": "examples computed", "applied": "examples applied", "lost": "examples lost"}
+    if any("left_out" in stats["examples"] for stats in traffic.values()):  # A quorum ended epochs early.
+        labels["left_out"] = "examples skipped"
+    headers = ("task", "pushes", "fetches", *labels.values(), "worker waiting time", "MB/s", "failed workers")
+    rows = [(task, *_format_traffic(stats, tuple(labels))) for task, stats in traffic.items()]
+    return Table("Traffic per task", headers, tuple(rows))
 
 
-def _figures(traffic: Json, fates: Sequence[str]) -> Sequence[str]:
-    used: dict[str, Any] = traffic["examples"]
+def _format_traffic(traffic: Json, count_keys: Sequence[str]) -> Sequence[str]:
+    counts: dict[str, Any] = traffic["examples"]
     waiting, rate = traffic.get("waiting"), traffic.get("bytes_per_second")
     return (
         format_value(traffic["pushes"]),
         format_value(traffic["fetches"]),
-        *(format_value(used.get(fate, 0)) for fate in fates),
-        "–" if waiting is None else f"{100 * waiting:.1f} %",
+        *(format_value(counts.get(key, 0)) for key in count_keys),
+        "–" if waiting is None else f"{100 * waiting:.1f}%",
         "–" if rate is None else format_value(rate / 1e6),
         ", ".join(map(str, traffic["dead_workers"])) or "none",
     )

@@ -1,4 +1,4 @@
-"""The page of `anabranch split`: how so many ranks are employed best, and who then holds what."""
+"""The HTML report of `anabranch split`: the fastest parallel plan for a number of ranks, and its partitioning."""
 
 from collections.abc import Sequence
 from dataclasses import replace
@@ -16,69 +16,71 @@ SHARES = "shares.json"
 
 
 def is_sharing(folder: Path) -> bool:
-    """Whether `anabranch split` has written into `folder`."""
+    """Return whether `folder` contains the output of `anabranch split`."""
     return (folder / SHARES).is_file()
 
 
 def sharing_page(folder: Path) -> Page:
-    """The page of what is there."""
+    """Build the report of the `anabranch split` results in `folder`."""
     content, cluster = read_json(folder / SHARES), read_toml(folder / "cluster.toml")
     try:
         best = content["best"]
-        headline = f"{best['way']}: {seconds_text(best['seconds'])} a step"
-        processes, examples = counted(content["processes"], "rank"), f"{content['batch']:,} examples an update"
-        lede = f"{content['model']} on {processes} of {cluster.get('name', 'a cluster')}, {examples}, in virtual time."
+        headline = f"Fastest plan: {best['way']}, {seconds_text(best['seconds'])} per step"
+        processes, examples = counted(content["processes"], "rank"), f"{content['batch']:,} examples per update"
+        lede = f"Simulated {content['model']} on {processes} of {cluster.get('name', 'a cluster')}, with {examples}."
         sections = [ways_section(content), ranks_section(content["ranks"]), pictures_section(folder, content)]
     except (KeyError, TypeError) as error:
         raise unreadable_error(folder / SHARES) from error
-    found = (*sections, cluster_section(cluster))
+    all_sections = (*sections, cluster_section(cluster))
     title = f"{headline} · {folder.resolve().name}"
-    return Page("Sharing", title, headline, lede, tiles(best), tuple(section for section in found if section))
+    return Page(
+        "Model parallelism", title, headline, lede, tiles(best), tuple(section for section in all_sections if section)
+    )
 
 
 def tiles(best: Json) -> tuple[Tile, ...]:
-    """The key figures of the best way."""
+    """Build the summary tiles of the fastest parallel plan."""
     return (
-        Tile("Replicas", format_value(best["replicas"]), "of the network"),
-        Tile("Ranks", format_value(best["ranks"]), "of each replica"),
-        Tile("A step", seconds_text(best["step"]), "in each replica"),
-        Tile("Gradients", seconds_text(best["exchange"]), "to average over the replicas"),
-        Tile("Weights", format_value(best["parameters"]), "of the rank that has the most"),
+        Tile("Replicas", format_value(best["replicas"]), "of the model"),
+        Tile("Ranks", format_value(best["ranks"]), "per replica"),
+        Tile("Step time", seconds_text(best["step"]), "within a replica"),
+        Tile("Gradient averaging", seconds_text(best["exchange"]), "across replicas"),
+        Tile("Parameters", format_value(best["parameters"]), "in the largest shard"),
     )
 
 
 def ways_section(content: Json) -> Section:
-    """The ways that were simulated, the cheapest first."""
-    ways = content["ways"]
-    names = [way["way"] for way in ways]
+    """Build the section that shows the step time of each simulated parallel plan, fastest first."""
+    plans = content["ways"]
+    names = [plan["way"] for plan in plans]
     series = [
-        Series("in each replica", names, [1e3 * way["step"] for way in ways]),
-        Series("averaging gradients", names, [1e3 * way["exchange"] for way in ways]),
+        Series("step within a replica", names, [1e3 * plan["step"] for plan in plans]),
+        Series("gradient averaging", names, [1e3 * plan["exchange"] for plan in plans]),
     ]
-    note = "What others take at least was beyond the best before they were simulated."
+    note = "Other plans were not simulated, because a lower bound on their time exceeded the time of the best plan."
     chart = named_bars(
-        "way-times", "Time of a step", note, series, Axis("way"), Axis("time of a step, ms", from_zero=True)
+        "way-times", "Time per step", note, series, Axis("plan"), Axis("time per step (ms)", from_zero=True)
     )
-    return Section("ways", "Ways to employ all ranks", (f"{content['why']}.",), (chart,))
+    return Section("ways", "Parallel plans", (f"{content['why'].rstrip('.')}.",), (chart,))
 
 
 def ranks_section(rows: Sequence[Json]) -> Section:
-    """One replica on more and more ranks."""
+    """Build the section that shows how one model replica scales with its number of ranks."""
     rows = sorted(rows, key=lambda row: int(row["ranks"]))
     counts = [row["ranks"] for row in rows]
     ideal = Series("ideal", counts, [count / counts[0] for count in counts], reference=True)
-    reached = Series("reached", counts, [row["speed_up"] for row in rows], neutral=True)
+    simulated = Series("simulated", counts, [row["speed_up"] for row in rows], neutral=True)
     x, y = Axis("ranks", ticks=tuple(counts)), Axis("speed-up", from_zero=True)
-    heads = (
+    headers = (
         "ranks",
-        "time of a step",
-        "weights of a rank",
+        "time per step",
+        "parameters per rank",
         "MB sent",
-        "computing, %",
-        "waiting, %",
-        "communicating, %",
+        "computing (%)",
+        "waiting (%)",
+        "communicating (%)",
     )
-    figures = tuple(
+    table_rows = tuple(
         (
             format_value(row["ranks"]),
             seconds_text(row["seconds"]),
@@ -88,20 +90,20 @@ def ranks_section(rows: Sequence[Json]) -> Section:
         )
         for row in rows
     )
-    parts: list[Chart | Table] = [Table("One replica on several ranks", heads, figures)]
+    parts: list[Chart | Table] = [Table("Results by number of ranks", headers, table_rows)]
     if rows[1:]:
-        parts.insert(0, lines("speed-up", "Speed-up", "The dashed line is the ideal.", [ideal, reached], x, y))
-    return Section("ranks", "One replica on several ranks", (), tuple(parts))
+        parts.insert(0, lines("speed-up", "Speed-up", "The dashed line is linear speed-up.", [ideal, simulated], x, y))
+    return Section("ranks", "Scaling of one replica", (), tuple(parts))
 
 
 def pictures_section(folder: Path, content: Json) -> Section | None:
-    """Who holds what, and who waits for whom."""
+    """Build the section with the partitioning plot and the timeline. Return None if neither image exists."""
     parts: list[Picture] = []
     if (path := folder / "parts.png").is_file():
         alt = "The layers of the network as bars, each divided among the ranks"
-        picture = drawn(path, "Which rank holds what", f"{content['drawn']}.", alt)
+        picture = drawn(path, "Partitioning of the layers", f"{content['drawn']}.", alt)
         parts.append(replace(picture, colours=(("first ranks", VIOLET), ("last ranks", GREEN))))
     if (path := folder / "timeline.png").is_file():
         parts.append(time_line(path, f"Three steps of {content['drawn']}"))
-    text = ("trace.json in the same folder has the time line for https://ui.perfetto.dev.",)
-    return Section("parts", "Who holds what, and who waits for whom", text, tuple(parts)) if parts else None
+    text = ("To explore the timeline, open trace.json from the same directory at https://ui.perfetto.dev.",)
+    return Section("parts", "Partitioning and timeline", text, tuple(parts)) if parts else None

@@ -1,4 +1,4 @@
-"""The page of a simulation: one training on several numbers of workers, in the virtual time of a cluster."""
+"""The HTML report of `anabranch simulate`: one training job at several worker counts on a simulated cluster."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -18,21 +18,21 @@ from anabranch.training.run_directory import SweepDirectory, read_json, read_tom
 from anabranch.utils.charts import format_value
 from anabranch.utils.formatting import counted, digits, seconds_text
 
-WIDEST = 1072  # CSS pixels of the page
+MAX_IMAGE_WIDTH = 1072  # Width of the report's content, in CSS pixels.
 
 
 @dataclass(frozen=True)
 class Sweep:
-    """What a simulation's folder holds.
+    """The contents of a simulation's output directory.
 
     Attributes:
-        folder: of the simulation.
-        rows: the figures of each number of workers, the least first.
-        runs: those with the mathematics, as far as they are there.
-        config: the options of all runs.
-        cluster: its description.
-        target: the test error (a fraction) to which times were measured.
-        environment: versions and machine.
+        folder: Path of the directory.
+        rows: Metrics for each worker count, in ascending order of workers.
+        runs: Training runs in the directory. A timing-only simulation has none.
+        config: Options that all runs share.
+        cluster: Description of the simulated cluster.
+        target: Test error, as a fraction, for which the time to target was measured.
+        environment: Software versions and hardware.
     """
 
     folder: Path
@@ -45,7 +45,7 @@ class Sweep:
 
 
 def is_simulation(folder: Path) -> bool:
-    """Whether there is a simulation in `folder`."""
+    """Return whether `folder` contains the results of a simulation."""
     return SweepDirectory(folder).results.is_file()
 
 
@@ -55,23 +55,25 @@ def read_sweep(folder: Path) -> Sweep:
     rows = relative(sorted(read_json(directory.results), key=lambda row: int(row["workers"])))
     runs = runs_of(folder)
     config = runs[0].config if runs else read_toml(directory.options)
-    own = {"workers", "out"}  # what differs from run to run
-    shared = {group: {k: v for k, v in options.items() if k not in own} for group, options in config.items()}
-    kept = read_json(directory.conditions) or {}
+    per_run_options = {"workers", "out"}
+    shared = {
+        group: {k: v for k, v in options.items() if k not in per_run_options} for group, options in config.items()
+    }
+    conditions = read_json(directory.conditions) or {}
     environment = read_json(directory.environment) or next((run.environment for run in runs), None)
     cluster = read_toml(directory.cluster)
-    return Sweep(folder, rows, runs, shared, cluster, kept.get("target_error"), environment)
+    return Sweep(folder, rows, runs, shared, cluster, conditions.get("target_error"), environment)
 
 
 def runs_of(folder: Path) -> list[Run]:
-    """The runs of a simulation, the least number of workers first."""
+    """Read the training runs of the simulation in `folder`, in ascending order of workers."""
     paths = {int(run.path.name.removeprefix("workers-")): run.path for run in SweepDirectory(folder).find_runs()}
     return [read_run(paths[workers], counted(workers, "worker"), steps=False) for workers in sorted(paths)]
 
 
 def simulation_page(sweep: Sweep) -> Page:
-    """The page of a simulation."""
-    found: list[Section | None] = [
+    """Build the report of a simulation."""
+    sections: list[Section | None] = [
         scaling_section(sweep),
         time_section(sweep),
         learning_section(sweep),
@@ -82,120 +84,124 @@ def simulation_page(sweep: Sweep) -> Page:
     headline = verdict(sweep.rows)
     title = f"{headline} · {sweep.folder.resolve().name}"
     return Page(
-        "Simulation", title, headline, lede(sweep), tiles(sweep), tuple(section for section in found if section)
+        "Simulation", title, headline, lede(sweep), tiles(sweep), tuple(section for section in sections if section)
     )
 
 
 def verdict(rows: Sequence[Row]) -> str:
-    """What came out, in a few words."""
+    """Return the report's headline, which states the best speed-up and the speed-up with the most workers."""
     timed = [row for row in rows if row["speed_up"]]
     base = base_workers(rows)
     if not timed or base is None:
-        return "No run came to its end"
+        return "No run finished"
     last, best = timed[-1], max(timed, key=lambda row: float(row["speed_up"]))
     if last["workers"] == base:
-        return f"{seconds_text(last['seconds_per_epoch'])} an epoch of {counted(last['workers'], 'worker')}{on(last)}"
+        return f"{seconds_text(last['seconds_per_epoch'])} per epoch with {counted(base, 'worker')}{on(last)}"
+    largest = f"{digits(last['speed_up'])}× with {last['workers']:,} workers{on(last)}"
     if best["workers"] == base:
-        slower = f"{last['workers']:,}{on(last)} go at {digits(last['speed_up'])} times its speed"
-        return f"{counted(base, 'worker')} {'is' if base == 1 else 'are'} the fastest; {slower}"
-    more = "" if best is last else f", {last['workers']:,}{on(last)} are {digits(last['speed_up'])} times"
-    who = f"{best['workers']:,} workers{on(best)}"
-    return f"{who} are {digits(best['speed_up'])} times as fast as {base:,}{more}"
+        return f"Fastest with {counted(base, 'worker')}; the speed-up is {largest}"
+    more = "" if best is last else f"; {largest}"
+    workers = f"{best['workers']:,} workers{on(best)}"
+    return f"{digits(best['speed_up'])}× speed-up over {counted(base, 'worker')} with {workers}{more}"
 
 
 def on(row: Row) -> str:
-    """On how many nodes several workers were, such as " on 1 node"; nothing where the row does not tell."""
+    """Return a suffix such as " on 2 nodes", or "" if the row has a single worker or no node count."""
     return f" on {counted(row['nodes'], 'node')}" if "nodes" in row and row["workers"] > 1 else ""
 
 
 def lede(sweep: Sweep) -> str:
-    """What was done, in a sentence or two."""
+    """Return the report's introduction, which names the model, dataset, strategy and cluster."""
     name = sweep.cluster.get("name", "a cluster")
     if not sweep.config:
-        return f"Simulated workers in the virtual time of {name}."
+        return f"Simulated training on {name}. All times are virtual."
     model, data = sweep.config["model"]["model"], sweep.config["data"]["data"]
-    how = "" if sweep.runs else " Times alone: nothing was learnt."
+    timing_note = "" if sweep.runs else " This was a timing-only simulation, so no model was trained."
     strategy, cluster = sweep.config["parallel"]["strategy"], place(sweep.rows, name)
-    return f"{model} on {data} with {strategy}, in the virtual time of {cluster}.{how}"
+    return (
+        f"Simulated training of {model} on {data}, using {strategy} on {cluster}. All times are virtual.{timing_note}"
+    )
 
 
 def tiles(sweep: Sweep) -> tuple[Tile, ...]:
-    """The key figures."""
+    """Build the summary tiles: worker counts, finished runs, time per epoch, efficiency and error."""
     counts = ", ".join(str(row["workers"]) for row in sweep.rows)
     finished = sum(row["outcome"] == FINISHED for row in sweep.rows)
-    found = [Tile("Numbers of workers", str(len(sweep.rows)), counts), Tile("Finished", str(finished), "of them")]
+    summary_tiles = [Tile("Worker counts", str(len(sweep.rows)), counts)]
+    summary_tiles.append(Tile("Finished runs", str(finished), f"of {len(sweep.rows)}"))
     timed = [row for row in sweep.rows if row["speed_up"]]
     if timed:
         last = timed[-1]
-        on = f"on {counted(last['workers'], 'worker')}"
-        found.append(Tile("Epoch", seconds_text(last["seconds_per_epoch"]), f"of virtual time {on}"))
+        with_workers = f"with {counted(last['workers'], 'worker')}"
+        summary_tiles.append(
+            Tile("Time per epoch", seconds_text(last["seconds_per_epoch"]), f"virtual time {with_workers}")
+        )
         if last["efficiency"] is not None:
-            found.append(Tile("Efficiency", f"{100 * last['efficiency']:.0f} %", on))
+            summary_tiles.append(Tile("Parallel efficiency", f"{100 * last['efficiency']:.0f}%", with_workers))
     errors = [row["test_error"] for row in sweep.rows if row.get("test_error") is not None]
     if errors:
-        largest = f"the least; the largest {100 * max(errors):.2f} %"
-        part = held_out(sweep.runs).capitalize()
-        found.append(Tile(f"{part} error", f"{100 * min(errors):.2f} %", largest))
-    return tuple(found)
+        highest = f"highest: {100 * max(errors):.2f}%"
+        summary_tiles.append(Tile(f"Lowest {held_out(sweep.runs)} error", f"{100 * min(errors):.2f}%", highest))
+    return tuple(summary_tiles)
 
 
 def scaling_section(sweep: Sweep) -> Section:
-    """Time, speed-up and efficiency."""
+    """Build the section that plots time per epoch, speed-up, efficiency and traffic against the worker count."""
     rows = sweep.rows
     efficiency = charts.efficiency_chart(rows)
     specs = [charts.epoch_time_chart(rows), charts.speed_up_chart(rows), charts.traffic_chart(rows)]
     if efficiency.values:
         specs.insert(2, efficiency)
-    text = [f"{line[:1].upper()}{line[1:]}." for line in captions(rows, sweep.target)]
-    return Section("scaling", "How it scales", tuple(text), (*map(render_chart, specs), rows_table(sweep)))
+    text = [f"{line[:1].upper()}{line[1:].rstrip('.')}." for line in captions(rows, sweep.target)]
+    return Section("scaling", "Scaling", tuple(text), (*map(render_chart, specs), rows_table(sweep)))
 
 
 def time_section(sweep: Sweep) -> Section:
-    """What the time went to, and who did what when."""
+    """Build the section with the shares of computing, waiting and communicating, and the timeline of the ranks."""
     parts: list[Chart | Picture] = [render_chart(charts.time_shares_chart(sweep.rows))]
     path = sweep.folder / "timeline.png"
     text = []
     if path.is_file():
         parts.append(time_line(path))
-        text = ["trace.json in the same folder has the time line for https://ui.perfetto.dev."]
-    return Section("time", "What the time went to", tuple(text), tuple(parts))
+        text = ["To explore the timeline, open trace.json from the same directory at https://ui.perfetto.dev."]
+    return Section("time", "Time breakdown", tuple(text), tuple(parts))
 
 
-def time_line(path: Path, of: str = "Of the run with the most workers that has one") -> Picture:
-    """The picture that the simulation drew, `of` what."""
-    note = f"{of}: computing blue, waiting yellow, communicating vermillion."
-    alt = "Time line of the simulated ranks: what each of them does when, as coloured bars"
-    colours = ("computing", BLUE), ("waiting", YELLOW), ("communicating", VERMILLION)
-    return replace(drawn(path, "What each rank does when", note, alt), colours=colours)
+def time_line(path: Path, subject: str = "The traced run with the most workers") -> Picture:
+    """Load the timeline image at `path`. Its caption begins with `subject`."""
+    note = f"{subject}. Blue is computing, yellow is waiting and orange is communicating."
+    alt = "Timeline with one row of colored bars for each simulated rank"
+    colors = ("computing", BLUE), ("waiting", YELLOW), ("communicating", VERMILLION)
+    return replace(drawn(path, "Timeline per rank", note, alt), colours=colors)
 
 
 def drawn(path: Path, title: str, note: str, alt: str) -> Picture:
-    """A picture from a file, as wide as the page at most."""
+    """Load the image at `path`, and limit its display size to the width of the report."""
     with Image.open(path) as image:
         width, height = image.size
-    size = (min(width, WIDEST), round(height * min(1.0, WIDEST / width)))
+    size = (min(width, MAX_IMAGE_WIDTH), round(height * min(1.0, MAX_IMAGE_WIDTH / width)))
     return Picture(title, note, alt, path.read_bytes(), size, wide=True, smooth=True)
 
 
 def learning_section(sweep: Sweep) -> Section | None:
-    """Errors against workers, epochs and virtual time; None where nothing was learnt."""
+    """Build the section that plots errors against workers, epochs and time. Return None if no model was trained."""
     if not sweep.runs:
         return None
     split = held_out(sweep.runs)
     specs = charts.error_chart(sweep.rows, split), charts.time_to_target_chart(sweep.rows, split, sweep.target or 0.0)
     parts = [render_chart(spec) for spec in specs if spec.values]
     parts += [*epoch_charts(sweep.runs), *test_error_charts(sweep.runs), *time_charts(sweep.runs)]
-    return Section("learning", "How it learnt", (), tuple(parts))
+    return Section("learning", "Learning curves", (), tuple(parts))
 
 
 def staleness_section(rows: Sequence[Row]) -> Section | None:
-    """How late pushes came; None where the workers went in step."""
+    """Build the section with the staleness histograms. Return None if training was synchronous."""
     parts = staleness_charts(charts.staleness_histograms(rows))
-    return Section("staleness", "How stale it was", (), tuple(parts)) if parts else None
+    return Section("staleness", "Staleness", (), tuple(parts)) if parts else None
 
 
 def cluster_section(cluster: Json) -> Section | None:
-    """What the simulated cluster is made of; None where that is not known."""
+    """Build the section that lists the simulated cluster's settings. Return None if `cluster` is empty."""
     if not cluster:
         return None
     about = (" ".join(cluster["about"].split()),) if cluster.get("about") else ()
@@ -205,37 +211,37 @@ def cluster_section(cluster: Json) -> Section | None:
             groups[name] = value
         elif name != "about":
             groups["cluster"][name] = value
-    tables = [pairs(name, "what", values) for name, values in groups.items() if values]
-    return Section("cluster", "The cluster", about, tuple(tables), dense=True)
+    tables = [pairs(name, "setting", values) for name, values in groups.items() if values]
+    return Section("cluster", "Simulated cluster", about, tuple(tables), dense=True)
 
 
 def rows_table(sweep: Sweep) -> Table:
-    """All figures of time."""
+    """Build the table of simulation results, with one row per worker count."""
     columns: list[tuple[str, str, float]] = [
         ("nodes", "nodes", 1.0),
-        ("epoch, s", "seconds_per_epoch", 1.0),
+        ("time per epoch (s)", "seconds_per_epoch", 1.0),
         ("speed-up", "speed_up", 1.0),
-        ("efficiency, %", "efficiency", 100.0),
-        ("MB/worker", "bytes_per_worker", 1e-6),
-        ("computing, %", "computing", 100.0),
-        ("waiting, %", "waiting", 100.0),
-        ("communicating, %", "communicating", 100.0),
-        ("error, %", "test_error", 100.0),
-        ("s to target", "seconds_to_target", 1.0),
+        ("efficiency (%)", "efficiency", 100.0),
+        ("MB sent per worker", "bytes_per_worker", 1e-6),
+        ("computing (%)", "computing", 100.0),
+        ("waiting (%)", "waiting", 100.0),
+        ("communicating (%)", "communicating", 100.0),
+        (f"{held_out(sweep.runs)} error (%)", "test_error", 100.0),
+        ("time to target (s)", "seconds_to_target", 1.0),
         ("mean staleness", "mean_staleness", 1.0),
     ]
-    broken = any(row["outcome"] != FINISHED for row in sweep.rows)
-    known = [column for column in columns if any(row.get(column[1]) is not None for row in sweep.rows)]
+    any_aborted = any(row["outcome"] != FINISHED for row in sweep.rows)
+    available = [column for column in columns if any(row.get(column[1]) is not None for row in sweep.rows)]
     rows = [
         (
             f"{row['workers']}{'*' if row['oversubscribed'] else ''}",
-            *(format_value(_scaled(row.get(key), scale)) for _, key, scale in known),
-            *([row["outcome"]] if broken else []),
+            *(format_value(_scaled(row.get(key), scale)) for _, key, scale in available),
+            *([row["outcome"]] if any_aborted else []),
         )
         for row in sweep.rows
     ]
-    heads = ("workers", *(head for head, _, _ in known), *(["outcome"] if broken else []))
-    return Table("All numbers of workers", heads, tuple(rows))
+    headers = ("workers", *(header for header, _, _ in available), *(["outcome"] if any_aborted else []))
+    return Table("Results by worker count", headers, tuple(rows))
 
 
 def _scaled(value: Any, scale: float) -> float | None:

@@ -1,15 +1,15 @@
-"""Whether commands end with a page, and sweeps with pictures."""
+"""The environment variable that turns off automatic HTML reports and sweep plots."""
 
 import os
 
 PAGES = "ANABRANCH_PAGES"
-"""Environment variable: with "none" `train`, `simulate` and `reproduce` write no page, which takes five megabytes, and
-`simulate` draws no picture of its table, which takes longer than a small run.
+"""Name of the environment variable that turns off automatic HTML reports when it is set to "none".
 
-It is set for the runs of an experiment. `anabranch report` writes a page all the same.
+`train`, `simulate` and `reproduce` then skip the report, which takes 5 MB. `simulate` also skips its plots, which take
+longer than a small run. Experiments set the variable for their runs. `anabranch report` ignores it.
 """
 
 
 def wanted() -> bool:
-    """Whether a command that has made something is to show it."""
+    """Return whether commands should write an HTML report and plots when they finish."""
     return os.environ.get(PAGES) != "none"
