@@ -32,6 +32,7 @@ SETTING_LABELS = {
     "budget": "learning rate trials",
     "validation": "validation fraction",
     "finetuning": "fine-tuning epochs",
+    "steps": "defaults",
 }
 """Display labels for the keys under "terms" in `comparison.json`."""
 
