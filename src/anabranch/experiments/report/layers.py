@@ -88,7 +88,7 @@ def _plot_receptive_fields(fields: Values, shape: tuple[int, int], layer: int) -
     indices = strongest(fields)
     selection = f"The {len(indices)} of {len(fields):,} units with the largest weight norm"
     selection = "All units" if len(indices) == len(fields) else selection
-    projection_note = "" if layer == 1 else " Each field is a weighted sum of the fields of the layer below."
+    projection_note = "" if layer == 1 else " The fields are weighted sums of those of the layer below."
     picture = grid(signed(fields[indices].reshape(-1, *shape)), columns_for(len(indices)))
     title = f"Receptive fields of layer {layer}"
     return Picture(

@@ -234,8 +234,9 @@ def lede(run: Run) -> str:
     duration = f" in {seconds_text(summary['seconds'])}" if summary else ""
     model, data = run.config["model"]["model"], run.config["data"]["data"]
     data_note = f" Data: {summary['read']}." if summary and summary.get("read") else ""
+    verb = "Trained" if summary else "Training"
     return (
-        f"Trained {model} on {data}{duration}, using {options['strategy']} on {workers}{with_servers} "
+        f"{verb} {model} on {data}{duration}, using {options['strategy']} on {workers}{with_servers} "
         f"({BACKEND_LABELS.get(options['world'], options['world'])}){every}{compressed}.{data_note}"
     )
 
