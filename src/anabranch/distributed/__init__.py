@@ -1,7 +1,8 @@
-"""Our MPI communicator as a backend of torch.distributed.
+"""MPI backend for torch.distributed.
 
-Importing it starts MPI and registers the back end, so that `torch.distributed.init_process_group("anabranch")` works in
-a program that mpirun or srun has started. All its ranks import it.
+Importing this package initializes MPI and registers the backend. After that,
+`torch.distributed.init_process_group("anabranch")` works in a program launched by mpirun or srun. All ranks must
+import the package.
 """
 
 from multiprocessing import parent_process
@@ -11,6 +12,6 @@ from anabranch.distributed.backend import NAME, end_together, provide_rendezvous
 __all__ = ["NAME"]
 
 register()
-if parent_process() is None:  # a spawned worker of a DataLoader imports the program again, and is no rank
+if parent_process() is None:  # A spawned DataLoader worker imports the program again, but is not a rank.
     provide_rendezvous()
     end_together()

@@ -1,4 +1,4 @@
-"""How ranks become a group of `torch.distributed`: the back end, how they find each other, and their common end."""
+"""Registration of the MPI backend with `torch.distributed`, its rendezvous, and job abort on uncaught exceptions."""
 
 import os
 import socket
@@ -14,16 +14,16 @@ from anabranch.comm.mpi.library import MPI
 from anabranch.errors import UsageError
 
 NAME = "anabranch"
-_TAGS = 32768  # what every MPI library allows at least
+_TAGS = 32768  # Every MPI library supports at least this many tags.
 
 
 def register() -> None:
-    """Make the back end known to torch."""
+    """Register the "anabranch" backend with torch.distributed."""
     Backend.register_backend(NAME, _make_group, extended_api=True, devices=["cpu"])
 
 
 def _make_group(options: _DistributedBackendOptions, _backend_options: object) -> object:
-    """The group that `init_process_group` or `new_group` asks for. Collective over its members alone."""
+    """Create the process group for `init_process_group` or `new_group`. Collective over the group's members only."""
     from anabranch.comm.mpi.library import MPI
     from anabranch.distributed.group import MpiProcessGroup
 
@@ -32,54 +32,54 @@ def _make_group(options: _DistributedBackendOptions, _backend_options: object) -
     rank = ranks[options.group_rank]
     if max(ranks) >= world.Get_size() or rank != world.Get_rank():
         raise UsageError(
-            f"torch.distributed takes this process for rank {rank} of at least {max(ranks) + 1}, but in MPI it is rank "
-            f"{world.Get_rank()} of {world.Get_size()}: start the program with mpirun or srun, not torchrun, "
-            "and leave rank and world size to MPI."
+            f"torch.distributed considers this process rank {rank} of at least {max(ranks) + 1}, but in MPI it is rank "
+            f"{world.Get_rank()} of {world.Get_size()}. Launch with mpirun or srun instead of torchrun, "
+            "and do not set the rank or world size yourself."
         )
-    tag = zlib.crc32(options.group_id.encode()) % _TAGS  # keeps groups apart that ranks make at the same time
+    tag = zlib.crc32(options.group_id.encode()) % _TAGS  # The tag separates groups that are created concurrently.
     members = world.Get_group().Incl(ranks)
     return MpiProcessGroup(world.Create_group(members, tag), options.store, options.timeout.total_seconds())
 
 
 def end_together() -> None:
-    """Have an exception that nobody catches end the whole job, as `python -m mpi4py` does."""
-    say = sys.excepthook
+    """Install an exception hook that aborts the whole job on an uncaught exception, as `python -m mpi4py` does."""
+    previous_hook = sys.excepthook
 
-    def say_and_end(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
-        say(kind, error, trace)
+    def print_and_abort(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
+        previous_hook(kind, error, trace)
         set_abort_status(error)
 
-    sys.excepthook = say_and_end
+    sys.excepthook = print_and_abort
 
 
-_SERVED_ALREADY = "TORCHELASTIC_USE_AGENT_STORE"  # torch's variable: no rank of the group has to serve the store
-_STORES: list[TCPStore] = []  # they serve as long as this process lives
+_USE_AGENT_STORE = "TORCHELASTIC_USE_AGENT_STORE"  # If this is set, torch connects to an existing store.
+_STORES: list[TCPStore] = []  # These references keep the stores running until the process exits.
 
 
 def provide_rendezvous() -> None:
-    """Set the variables by which `init_process_group` finds its place and its store. Collective.
+    """Set the environment variables from which `init_process_group` reads the rank and store address. Collective.
 
-    The first rank serves the store from now on, as torchrun does, so that no other program can take its port. An
-    address that the user has set stays, and torch serves the store there; one that a process above this one has from
-    here is not ours.
+    Rank 0 starts the store immediately, as torchrun does, so that no other program can take its port. If the user has
+    set MASTER_ADDR, it is kept and torch starts the store there. An address inherited from a parent process that called
+    this function is replaced.
     """
     world = MPI.COMM_WORLD
-    if "TORCHELASTIC_RUN_ID" in os.environ:  # its ranks are torchrun's, as the back end tells who asks for it
+    if "TORCHELASTIC_RUN_ID" in os.environ:  # Keep torchrun's ranks. `_make_group` reports any mismatch with MPI.
         return
     node = world.Split_type(MPI.COMM_TYPE_SHARED)
     for prefix, comm in (("", world), ("LOCAL_", node)):
         os.environ[f"{prefix}RANK"] = str(comm.Get_rank())
         os.environ[f"{prefix}WORLD_SIZE"] = str(comm.Get_size())
-    if "MASTER_ADDR" not in os.environ or _SERVED_ALREADY in os.environ:
+    if "MASTER_ADDR" not in os.environ or _USE_AGENT_STORE in os.environ:
         on_one_node = node.Get_size() == world.Get_size()
         address = _serve_store(on_one_node) if world.Get_rank() == 0 else ""
-        os.environ["MASTER_ADDR"], os.environ["MASTER_PORT"] = _share(address).split()
-        os.environ[_SERVED_ALREADY] = "True"
+        os.environ["MASTER_ADDR"], os.environ["MASTER_PORT"] = _broadcast_text(address).split()
+        os.environ[_USE_AGENT_STORE] = "True"
     node.Free()
 
 
 def _serve_store(on_one_node: bool) -> str:
-    """Start a store on a free port, and its host and port."""
+    """Start a TCPStore on a free port and return its address as "host port"."""
     host = "127.0.0.1" if on_one_node else socket.gethostname()
     listener = socket.create_server(("127.0.0.1" if on_one_node else "", 0))
     port = listener.getsockname()[1]
@@ -87,8 +87,8 @@ def _serve_store(on_one_node: bool) -> str:
     return f"{host} {port}"
 
 
-def _share(text: str) -> str:
-    """The first rank's `text`, on every rank."""
-    memory = bytearray(text.encode().ljust(300))  # a host's name has 255 characters at most
+def _broadcast_text(text: str) -> str:
+    """Broadcast `text` from rank 0 and return it on every rank."""
+    memory = bytearray(text.encode().ljust(300))  # A host name has at most 255 characters.
     MPI.COMM_WORLD.Bcast(memory)
     return memory.decode().rstrip()

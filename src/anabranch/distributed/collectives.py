@@ -1,6 +1,6 @@
-"""MPI's collectives that move elements between flat tensors, of any dtype; each returns when it has ended here.
+"""Blocking MPI collectives on flat tensors of any dtype.
 
-They are MPI's non-blocking ones, waited for with naps: so the core is free for whoever computes meanwhile.
+They poll MPI's non-blocking collectives and sleep in between, which leaves the core free for computation.
 """
 
 from collections.abc import Sequence
@@ -20,84 +20,84 @@ from anabranch.comm.reduce import BinaryOp, OrderedReducer
 from anabranch.distributed.work import wait_until
 from anabranch.errors import UsageError
 
-_WORDS = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64, 16: torch.complex128}
+_DTYPE_BY_ITEMSIZE = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64, 16: torch.complex128}
 
-_ABANDONED: list[MPI.Request] = []  # MPI may still write where they point
+_ABANDONED: list[MPI.Request] = []  # Interrupted requests stay alive, because MPI may still write to their buffers.
 
 
 def check(x: Tensor, operation: str) -> None:
-    """Raise a UsageError unless `x` is dense memory of this process."""
+    """Raise a UsageError unless `x` is a dense CPU tensor."""
     if x.device.type != "cpu":
-        raise UsageError(f"{operation} on MPI needs CPU tensors, not one on {x.device}: give it x.cpu().")
+        raise UsageError(f"{operation} on MPI needs CPU tensors, but got one on {x.device}. Pass x.cpu().")
     if x.layout != torch.strided:
-        raise UsageError(f"{operation} on MPI needs dense tensors, not {x.layout}: give it x.to_dense().")
+        raise UsageError(f"{operation} on MPI needs dense tensors, but got {x.layout}. Pass x.to_dense().")
 
 
 def flat(x: Tensor) -> Tensor:
-    """The elements of `x` [n]: its own memory if that is contiguous, else a copy."""
+    """Return `x` flattened to [n], as a view if it is contiguous and as a copy otherwise."""
     return x.detach().contiguous().view(-1)
 
 
 def put(values: Tensor, x: Tensor) -> None:
-    """Write `values` [n], which `flat(x)` may have given, into `x`."""
+    """Copy the flat tensor `values` [n] into `x`, unless they already share memory."""
     if values.data_ptr() != x.data_ptr():
         x.detach().copy_(values.view(x.shape))
 
 
 def words(x: Tensor) -> NDArray[Any]:
-    """The memory of `x` [n] as n numbers of some type: good for moving, whatever the dtype, not for arithmetic."""
-    return x.view(_WORDS[x.itemsize]).numpy()
+    """View `x` [n] as a NumPy array with the same element size, so that MPI can copy (but not reduce) any dtype."""
+    return x.view(_DTYPE_BY_ITEMSIZE[x.itemsize]).numpy()
 
 
 class Collectives:
-    """The collectives of one communicator. `counts` say how many elements each rank has, or gets."""
+    """Blocking collectives on one MPI communicator. `counts` arguments hold the number of elements for each rank."""
 
     def __init__(self, comm: MPI.Intracomm, seconds: float) -> None:
         self.rank = comm.Get_rank()
         self.size = comm.Get_size()
         self._comm = comm
-        self._seconds = seconds
+        self._timeout_seconds = seconds
         self._failures = Failures(comm, ulfm_is_live())
 
     def barrier(self, seconds: float | None = None) -> None:
-        """Wait until all ranks have come here."""
-        self._finish(self._comm.Ibarrier(), "barrier", seconds)
+        """Block until all ranks have entered the barrier."""
+        self._wait(self._comm.Ibarrier(), "barrier", seconds)
 
     def broadcast(self, x: Tensor, root: int) -> None:
-        """Overwrite `x` with `root`'s."""
-        self._finish(self._comm.Ibcast(words(x), root), "broadcast")
+        """Overwrite `x` with the value from rank `root`."""
+        self._wait(self._comm.Ibcast(words(x), root), "broadcast")
 
     def allgather(self, x: Tensor, out: Tensor, counts: Sequence[int]) -> None:
         """Concatenate every rank's `x` into `out`."""
         if len(set(counts)) == 1:
             request = self._comm.Iallgather(words(x), words(out))
         else:
-            request = self._comm.Iallgatherv(words(x), _parts(out, counts))
-        self._finish(request, "all_gather")
+            request = self._comm.Iallgatherv(words(x), _chunked_buffer(out, counts))
+        self._wait(request, "all_gather")
 
     def gather(self, x: Tensor, out: Tensor | None, counts: Sequence[int], root: int) -> None:
-        """Concatenate every rank's `x` into `root`'s `out`; the others have none."""
-        self._finish(self._comm.Igatherv(words(x), None if out is None else _parts(out, counts), root), "gather")
+        """Concatenate every rank's `x` into `out` on rank `root`. The other ranks pass `out=None`."""
+        self._wait(self._comm.Igatherv(words(x), None if out is None else _chunked_buffer(out, counts), root), "gather")
 
     def scatter(self, x: Tensor | None, counts: Sequence[int], out: Tensor, root: int) -> None:
-        """Deal `root`'s `x` out; the others have none."""
-        self._finish(self._comm.Iscatterv(None if x is None else _parts(x, counts), words(out), root), "scatter")
+        """Send one chunk of `x` from rank `root` to each rank's `out`. The other ranks pass `x=None`."""
+        self._wait(self._comm.Iscatterv(None if x is None else _chunked_buffer(x, counts), words(out), root), "scatter")
 
     def alltoall(self, x: Tensor, counts: Sequence[int], out: Tensor, out_counts: Sequence[int]) -> None:
-        """Give every rank its part of `x`, and concatenate theirs for this rank in `out`."""
-        self._finish(self._comm.Ialltoallv(_parts(x, counts), _parts(out, out_counts)), "all_to_all")
+        """Send one chunk of `x` to each rank, and concatenate the received chunks into `out`."""
+        self._wait(self._comm.Ialltoallv(_chunked_buffer(x, counts), _chunked_buffer(out, out_counts)), "all_to_all")
 
-    def _finish(self, request: MPI.Request, operation: str, seconds: float | None = None) -> None:
+    def _wait(self, request: MPI.Request, operation: str, seconds: float | None = None) -> None:
         try:
-            wait_until(request.Test, self._seconds if seconds is None else seconds, operation)
+            wait_until(request.Test, self._timeout_seconds if seconds is None else seconds, operation)
         except MPI.Exception as error:
             raise self._failures.translate(error) from error
-        except BaseException:  # a Ctrl-C, too
+        except BaseException:  # This includes Ctrl-C.
             _ABANDONED.append(request)
             raise
 
 
-def _parts(x: Tensor, counts: Sequence[int]) -> list[object]:
+def _chunked_buffer(x: Tensor, counts: Sequence[int]) -> list[object]:
     return [words(x), (list(counts), [0, *accumulate(counts)][:-1])]
 
 
@@ -119,17 +119,17 @@ OPS: dict[object, Op | BinaryOp] = {
 def check_reduction(x: Tensor, op: ReduceOp.RedOpType, operation: str) -> None:
     """Raise a UsageError unless `op` can reduce the dtype of `x`."""
     if op not in OPS:
-        raise UsageError(f"{operation} on MPI has no {op.name}: scale the tensor first, and take ReduceOp.SUM.")
+        raise UsageError(f"{operation} on MPI does not support {op.name}. Scale the tensor first and use ReduceOp.SUM.")
     if x.dtype not in REDUCIBLE | {torch.bool}:
-        raise UsageError(f"{operation} on MPI cannot reduce {dtype_name(x)}: convert it to another dtype.")
+        raise UsageError(f"{operation} on MPI cannot reduce {dtype_name(x)} tensors. Convert to another dtype.")
     if op == ReduceOp.AVG and not x.is_floating_point():
-        raise UsageError(f"{operation} cannot average {dtype_name(x)}: convert it to float64, or take ReduceOp.SUM.")
+        raise UsageError(f"{operation} cannot average {dtype_name(x)} tensors. Convert to float64 or use ReduceOp.SUM.")
     if op in _BITWISE and x.is_floating_point():
-        raise UsageError(f"{operation} has no {op.name} for {dtype_name(x)}, only for integers.")
+        raise UsageError(f"{operation} does not support {op.name} for {dtype_name(x)} tensors. Use an integer dtype.")
 
 
 class GroupReducer(OrderedReducer):
-    """The reductions of one process group, on flat tensors. Look up their `op` in `OPS`."""
+    """Rank-ordered reductions of flat tensors for one process group. `op` arguments are values of `OPS`."""
 
     def __init__(self, collectives: Collectives) -> None:
         super().__init__(collectives.rank, collectives.size)

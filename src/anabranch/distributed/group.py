@@ -1,4 +1,4 @@
-"""The process group: what `torch.distributed`, DistributedDataParallel and DTensor call, on the ranks of MPI."""
+"""The MPI process group that `torch.distributed`, DistributedDataParallel and DTensor call."""
 
 from collections import deque
 from collections.abc import Callable, Sequence
@@ -20,23 +20,23 @@ from anabranch.errors import UsageError
 
 @leave_alone
 class MpiProcessGroup(ProcessGroup):
-    """A group of `torch.distributed` over one MPI communicator.
+    """A `torch.distributed` process group over one MPI communicator.
 
-    The names, arguments and tensors in lists are torch's. Every argument is checked before a collective begins.
+    Method names and signatures follow torch's. All arguments are validated before a collective starts.
     """
 
     def __init__(self, comm: MPI.Intracomm, store: Store, seconds: float) -> None:
-        super().__init__(comm.Get_rank(), comm.Get_size())  # type: ignore[call-arg]  # the stub lacks the form for Python
+        super().__init__(comm.Get_rank(), comm.Get_size())  # type: ignore[call-arg]  # The stub lacks this overload.
         self._store = store
-        self._rank, self._size, self._seconds = comm.Get_rank(), comm.Get_size(), seconds
+        self._rank, self._size, self._timeout_seconds = comm.Get_rank(), comm.Get_size(), seconds
         self._collectives = Collectives(comm, seconds)
         self._reducer = GroupReducer(self._collectives)
-        self._ordered = Ordered()
+        self._collective_queue = Ordered()
         self._messages = MpiCommunicator(comm)
-        self._anybody = Anybody(self._messages)
-        # DistributedDataParallel.join counts the ranks in the forward pass, and asks for the sum in the backward pass.
-        # It holds only the C++ part of the work until then, which cannot answer once the Python part is gone.
-        self._counts: deque[Work] = deque(maxlen=256)
+        self._any_source = Anybody(self._messages)
+        # DistributedDataParallel.join starts an allreduce in the forward pass and reads it in the backward pass. It
+        # holds only the C++ half of the Work object, so the Python half must be kept alive here.
+        self._scalar_works: deque[Work] = deque(maxlen=256)
         self._name = self._description = ""
 
     def getBackendName(self) -> str:
@@ -58,12 +58,12 @@ class MpiProcessGroup(ProcessGroup):
         return self._store
 
     def shutdown(self) -> None:
-        self._ordered.close()
+        self._collective_queue.close()
 
-    # --- reductions
+    # Reductions
 
     def allreduce(self, tensors: list[Tensor], opts: Any = None) -> Work:
-        op = _op(opts)
+        op = _get_reduce_op(opts)
         for x in tensors:
             check(x, "all_reduce")
             check_reduction(x, op, "all_reduce")
@@ -76,13 +76,13 @@ class MpiProcessGroup(ProcessGroup):
 
         work = self._start("all_reduce", run, tensors, opts)
         if len(tensors) == 1 and tensors[0].numel() == 1:
-            self._counts.append(work)
+            self._scalar_works.append(work)
         return work
 
     allreduce_coalesced = allreduce
 
     def reduce(self, tensors: list[Tensor], opts: Any) -> Work:
-        (x,), op = tensors, _op(opts)
+        (x,), op = tensors, _get_reduce_op(opts)
         check(x, "reduce")
         check_reduction(x, op, "reduce")
 
@@ -94,13 +94,13 @@ class MpiProcessGroup(ProcessGroup):
         return self._start("reduce", run, tensors, opts)
 
     def reduce_scatter(self, outputs: list[Tensor], inputs: list[list[Tensor]], opts: Any = None) -> Work:
-        (out,), (parts,), op = outputs, inputs, _op(opts)
+        (out,), (parts,), op = outputs, inputs, _get_reduce_op(opts)
         self._check_parts(parts, out, "reduce_scatter")
         check_reduction(out, op, "reduce_scatter")
 
         def run() -> None:
             values = flat(out)
-            self._reducer.reduce_scatter(_join(parts), [x.numel() for x in parts], values, OPS[op])
+            self._reducer.reduce_scatter(_pack(parts), [x.numel() for x in parts], values, OPS[op])
             put(values, out)
 
         return self._start("reduce_scatter", run, outputs, opts)
@@ -109,9 +109,9 @@ class MpiProcessGroup(ProcessGroup):
         return self.reduce_scatter_single_coalesced([out], [x], opts)
 
     def reduce_scatter_single_coalesced(self, outputs: list[Tensor], inputs: list[Tensor], opts: Any = None) -> Work:
-        op = _op(opts)
+        op = _get_reduce_op(opts)
         for out, x in zip(outputs, inputs, strict=True):
-            self._check_whole(x, out, "reduce_scatter")
+            self._check_full_size(x, out, "reduce_scatter")
             check_reduction(x, op, "reduce_scatter")
 
         def run() -> None:
@@ -122,7 +122,7 @@ class MpiProcessGroup(ProcessGroup):
 
         return self._start("reduce_scatter", run, outputs, opts)
 
-    # --- copies
+    # Collectives that only copy data
 
     def broadcast(self, tensors: list[Tensor], opts: Any) -> Work:
         for x in tensors:
@@ -142,18 +142,18 @@ class MpiProcessGroup(ProcessGroup):
 
         def run() -> None:
             for parts, x in zip(outputs, inputs, strict=True):
-                everything, counts = _room(parts)
-                self._collectives.allgather(flat(x), everything, counts)
-                _part(everything, parts)
+                packed, counts = _allocate_packed(parts)
+                self._collectives.allgather(flat(x), packed, counts)
+                _unpack(packed, parts)
 
         return self._start("all_gather", run, outputs, opts)
 
     def allgather_coalesced(self, outputs: list[list[Tensor]], inputs: list[Tensor], opts: Any = None) -> Work:
-        """As `allgather`, with a list for each rank: `outputs[rank][tensor]`."""
+        """All-gather several tensors at once. The results are indexed as `outputs[rank][tensor]`."""
         if len(outputs) != self._size or any(len(parts) != len(inputs) for parts in outputs):
             raise UsageError(
-                f"all_gather_coalesced of {len(inputs)} tensors over {self._size} ranks needs a list for each rank, "
-                f"with as many tensors each, not lists of {[len(parts) for parts in outputs]}."
+                f"all_gather_coalesced needs {self._size} output lists (one per rank) of {len(inputs)} tensors each, "
+                f"but got lists of lengths {[len(parts) for parts in outputs]}."
             )
         return self.allgather([list(parts) for parts in zip(*outputs, strict=True)], inputs, opts)
 
@@ -162,7 +162,7 @@ class MpiProcessGroup(ProcessGroup):
 
     def all_gather_single_coalesced(self, outputs: list[Tensor], inputs: list[Tensor], opts: Any = None) -> Work:
         for out, x in zip(outputs, inputs, strict=True):
-            self._check_whole(out, x, "all_gather")
+            self._check_full_size(out, x, "all_gather")
 
         def run() -> None:
             for out, x in zip(outputs, inputs, strict=True):
@@ -180,10 +180,10 @@ class MpiProcessGroup(ProcessGroup):
             self._check_parts(parts, x, "gather")
 
         def run() -> None:
-            everything, counts = _room(parts) if is_root else (None, [])
-            self._collectives.gather(flat(x), everything, counts, opts.rootRank)
-            if everything is not None:
-                _part(everything, parts)
+            packed, counts = _allocate_packed(parts) if is_root else (None, [])
+            self._collectives.gather(flat(x), packed, counts, opts.rootRank)
+            if packed is not None:
+                _unpack(packed, parts)
 
         return self._start("gather", run, outputs, opts)
 
@@ -196,8 +196,8 @@ class MpiProcessGroup(ProcessGroup):
 
         def run() -> None:
             values = flat(out)
-            everything = _join(parts) if is_root else None
-            self._collectives.scatter(everything, [x.numel() for x in parts], values, opts.rootRank)
+            packed = _pack(parts) if is_root else None
+            self._collectives.scatter(packed, [x.numel() for x in parts], values, opts.rootRank)
             put(values, out)
 
         return self._start("scatter", run, outputs, opts)
@@ -207,19 +207,22 @@ class MpiProcessGroup(ProcessGroup):
         self._check_parts(outputs, inputs[self._rank], "all_to_all")
 
         def run() -> None:
-            everything, counts = _room(outputs)
-            self._collectives.alltoall(_join(inputs), [x.numel() for x in inputs], everything, counts)
-            _part(everything, outputs)
+            packed, counts = _allocate_packed(outputs)
+            self._collectives.alltoall(_pack(inputs), [x.numel() for x in inputs], packed, counts)
+            _unpack(packed, outputs)
 
         return self._start("all_to_all", run, outputs, opts)
 
     def all_to_all_single(
         self, out: Tensor, x: Tensor, out_rows: Sequence[int], rows: Sequence[int], opts: Any = None
     ) -> Work:
-        """`rows` of `x` for each rank, and of `out` from each; none: equal parts."""
+        """Exchange row chunks between all ranks, with split sizes `rows` for `x` and `out_rows` for `out`.
+
+        Empty split sizes mean equal chunks.
+        """
         check(x, "all_to_all")
         check(out, "all_to_all")
-        counts, out_counts = self._split(x, rows), self._split(out, out_rows)
+        counts, out_counts = self._count_elements(x, rows), self._count_elements(out, out_rows)
 
         def run() -> None:
             values = flat(out)
@@ -229,27 +232,27 @@ class MpiProcessGroup(ProcessGroup):
         return self._start("all_to_all", run, [out], opts)
 
     def barrier(self, opts: Any = None) -> Work:
-        own = opts.timeout.total_seconds() if opts is not None else 0
-        return self._start("barrier", lambda: self._collectives.barrier(own if own > 0 else None), [], opts)
+        timeout = opts.timeout.total_seconds() if opts is not None else 0
+        return self._start("barrier", lambda: self._collectives.barrier(timeout if timeout > 0 else None), [], opts)
 
-    # --- messages
+    # Point-to-point messages
 
     def send(self, tensors: list[Tensor], to: int, tag: int) -> Work:
         (x,) = tensors
         check(x, "send")
-        return MessageWork(self._messages.isend(flat(x), to, tag), self._seconds, "send")
+        return MessageWork(self._messages.isend(flat(x), to, tag), self._timeout_seconds, "send")
 
     def recv(self, tensors: list[Tensor], source: int, tag: int) -> Work:
         (out,) = tensors
         check(out, "recv")
-        return MessageWork(self._messages.irecv(out.detach(), source, tag), self._seconds, "recv")
+        return MessageWork(self._messages.irecv(out.detach(), source, tag), self._timeout_seconds, "recv")
 
     def recv_anysource(self, tensors: list[Tensor], tag: int) -> Work:
         (out,) = tensors
         check(out, "recv")
-        return MessageWork(self._anybody.start(out.detach(), tag), self._seconds, "recv")
+        return MessageWork(self._any_source.start(out.detach(), tag), self._timeout_seconds, "recv")
 
-    # --- the names of older releases of torch
+    # Method names that older torch releases call
 
     _allgather_base = all_gather_single
     allgather_into_tensor_coalesced = all_gather_single_coalesced
@@ -259,58 +262,63 @@ class MpiProcessGroup(ProcessGroup):
 
     def _start(self, operation: str, run: Callable[[], None], outputs: Any, opts: Any) -> Work:
         work = CollectiveWork(operation, run, outputs)
-        self._ordered.start(work, waited_for=opts is not None and not getattr(opts, "asyncOp", True))
+        self._collective_queue.start(work, waited_for=opts is not None and not getattr(opts, "asyncOp", True))
         return work
 
-    def _check_parts(self, parts: Sequence[Tensor], mine: Tensor, operation: str) -> None:
-        """Raise a UsageError unless there is a part for each rank, and this rank's is like `mine`."""
-        for x in (*parts, mine):
+    def _check_parts(self, parts: Sequence[Tensor], local: Tensor, operation: str) -> None:
+        """Raise a UsageError unless `parts` has one tensor per rank and matches `local` in dtype and local size."""
+        for x in (*parts, local):
             check(x, operation)
         if len(parts) != self._size:
-            raise UsageError(f"{operation} over {self._size} ranks needs a tensor for each, not {len(parts)}.")
-        if parts[self._rank].numel() != mine.numel() or any(x.dtype != mine.dtype for x in parts):
+            raise UsageError(f"{operation} needs a list of {self._size} tensors, one per rank, but got {len(parts)}.")
+        if parts[self._rank].numel() != local.numel() or any(x.dtype != local.dtype for x in parts):
             raise UsageError(
-                f"{operation} got tensors that do not fit together: make those of one rank the same size and dtype."
+                f"{operation} got mismatched tensors. Use one dtype for all, and the same size for this rank's input "
+                "and output."
             )
 
-    def _check_whole(self, whole: Tensor, part: Tensor, operation: str) -> None:
-        """Raise a UsageError unless `whole` has room for a `part` of each rank."""
-        check(whole, operation)
+    def _check_full_size(self, full: Tensor, part: Tensor, operation: str) -> None:
+        """Raise a UsageError unless `full` has the dtype of `part` and exactly one such part per rank."""
+        check(full, operation)
         check(part, operation)
-        if whole.numel() != self._size * part.numel() or whole.dtype != part.dtype:
+        if full.numel() != self._size * part.numel() or full.dtype != part.dtype:
             raise UsageError(
-                f"{operation} over {self._size} ranks needs one tensor {self._size} times as large as the other, of "
-                f"one dtype, not {describe(whole)} and {describe(part)}."
+                f"{operation} over {self._size} ranks needs two tensors of the same dtype, one {self._size} times as "
+                f"large as the other, but got {describe(full)} and {describe(part)}."
             )
 
-    def _split(self, x: Tensor, rows: Sequence[int]) -> list[int]:
-        """Elements of `x` for each rank."""
+    def _count_elements(self, x: Tensor, rows: Sequence[int]) -> list[int]:
+        """Convert split sizes in rows to the number of elements of `x` for each rank."""
         length = len(x)
         if not rows and length % self._size:
-            raise UsageError(f"all_to_all cannot cut {length} rows for {self._size} ranks: give it the split sizes.")
+            raise UsageError(
+                f"all_to_all cannot divide {length} rows evenly over {self._size} ranks. Pass split sizes."
+            )
         rows = rows or [length // self._size] * self._size
         if len(rows) != self._size or sum(rows) != length:
-            raise UsageError(f"all_to_all over {self._size} ranks got split sizes {list(rows)} for {length} rows.")
+            raise UsageError(
+                f"all_to_all needs {self._size} split sizes that add up to {length} rows, but got {list(rows)}."
+            )
         width = x.numel() // max(length, 1)
         return [count * width for count in rows]
 
 
-def _op(opts: Any) -> ReduceOp.RedOpType:
+def _get_reduce_op(opts: Any) -> ReduceOp.RedOpType:
     return ReduceOp.SUM if opts is None else opts.reduceOp.op
 
 
-def _join(parts: Sequence[Tensor]) -> Tensor:
+def _pack(parts: Sequence[Tensor]) -> Tensor:
     return torch.cat([flat(x) for x in parts])
 
 
-def _room(parts: Sequence[Tensor]) -> tuple[Tensor, list[int]]:
-    """Memory for all `parts` in one piece, and their sizes."""
+def _allocate_packed(parts: Sequence[Tensor]) -> tuple[Tensor, list[int]]:
+    """Allocate one flat buffer for all `parts`, and return it with their element counts."""
     counts = [x.numel() for x in parts]
     return parts[0].new_empty(sum(counts)), counts
 
 
-def _part(everything: Tensor, parts: Sequence[Tensor]) -> None:
-    """Copy to `parts` what lies in one piece."""
+def _unpack(packed: Tensor, parts: Sequence[Tensor]) -> None:
+    """Copy consecutive chunks of a flat buffer into `parts`."""
     ends = accumulate(x.numel() for x in parts)
     for x, end in zip(parts, ends, strict=True):
-        x.detach().copy_(everything[end - x.numel() : end].view(x.shape))
+        x.detach().copy_(packed[end - x.numel() : end].view(x.shape))

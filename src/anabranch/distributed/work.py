@@ -1,4 +1,4 @@
-"""Asynchronous operations: their `Work` handles, their order, waiting and profiling."""
+"""`Work` handles for the asynchronous operations of the MPI backend, with ordering, waiting and profiling."""
 
 import atexit
 import threading
@@ -24,9 +24,12 @@ from anabranch.errors import CommunicationError, ReceiveTimeout, Unsupported
 
 
 def begin(operation: str) -> Callable[[], None]:
-    """Show that `operation` begins, if this thread is profiled. What it returns ends that, on any thread, once."""
+    """Start a profiler range for `operation` if profiling is on, and return a function that ends the range.
+
+    The returned function may be called from any thread, but only once.
+    """
     if not _profiler_enabled():
-        return _nothing
+        return _noop
     ended: Future[None] = Future()
     span = record_function(f"anabranch:{operation}")
     span.__enter__()  # type: ignore[no-untyped-call]
@@ -34,7 +37,7 @@ def begin(operation: str) -> Callable[[], None]:
     return lambda: ended.set_result(None)
 
 
-def _nothing() -> None:
+def _noop() -> None:
     pass
 
 
@@ -42,9 +45,9 @@ T = TypeVar("T")
 
 
 def leave_alone(cls: type[T]) -> type[T]:
-    """Have torch.compile run the methods of `cls`, and what they call, as they are.
+    """Make torch.compile skip the methods of `cls` and everything that they call.
 
-    So would torch.compiler.disable; but that imports the whole compiler, which takes seconds.
+    `torch.compiler.disable` has the same effect, but it imports the whole compiler, which takes seconds.
     """
     for member in vars(cls).values():
         if isinstance(member, FunctionType):
@@ -52,12 +55,12 @@ def leave_alone(cls: type[T]) -> type[T]:
     return cls
 
 
-_NO_LIMIT = timedelta(0)
+_NO_TIMEOUT = timedelta(0)
 
 
 @leave_alone
 class CollectiveWork(Work):
-    """A collective that `run` carries out, at once or later, on this thread or another."""
+    """`Work` handle of a collective, which runs immediately or later on the group's background thread."""
 
     def __init__(self, name: str, operation: Callable[[], None], outputs: Any) -> None:
         super().__init__()
@@ -70,7 +73,7 @@ class CollectiveWork(Work):
         self._future: Future[Any] = Future()
 
     def run(self) -> None:
-        """Carry it out."""
+        """Run the collective and record any exception."""
         try:
             self._operation()
         except Exception as error:
@@ -78,158 +81,159 @@ class CollectiveWork(Work):
         self._end()
 
     def fail(self, error: Exception) -> None:
-        """End it without a beginning."""
+        """Mark the collective as failed with `error`, without running it."""
         self._error = error
         self._end()
 
     def tell(self) -> None:
-        """Call those who wait for its future, on this thread."""
+        """Complete the future, which runs its callbacks on the calling thread."""
         self._future.set_result(self._outputs)
 
-    def wait(self, timeout: timedelta = _NO_LIMIT) -> bool:
-        """Return when it has ended. Raises what it raised."""
+    def wait(self, timeout: timedelta = _NO_TIMEOUT) -> bool:
+        """Block until the collective finishes, and raise its exception if it failed."""
         seconds = timeout.total_seconds()
         if not self._ended.wait(seconds if seconds > 0 else None):
             raise CommunicationError(
-                f"{self._name} has not ended within {seconds:g} seconds: see that all ranks call it."
+                f"{self._name} did not finish within {seconds:g} seconds. Check that all ranks call it."
             )
         if self._error is not None:
             raise self._error
         return True
 
     def is_completed(self) -> bool:
-        """Whether it has ended, well or not."""
+        """Return whether the collective has finished, successfully or not."""
         return self._ended.is_set()
 
     def is_success(self) -> bool:
-        """Whether it has ended well."""
+        """Return whether the collective has finished successfully."""
         return self._ended.is_set() and self._error is None
 
     def exception(self) -> Exception | None:
-        """What it raised."""
+        """Return the exception that the collective raised, if any."""
         return self._error
 
     def result(self) -> Any:
-        """The tensors that it writes."""
+        """Return the output tensors of the collective."""
         return self._outputs
 
     def get_future(self) -> Future[Any]:
-        """A future of the tensors, which fails if the collective does."""
+        """Return a future of the output tensors, which fails if the collective fails."""
         future = self._future
-        if self._ended.is_set():  # DDP's join reads its value right after `wait`, perhaps before `tell`
+        if self._ended.is_set():  # DDP's join reads the value right after `wait`, possibly before `_future` is set.
             future = Future()
             future.set_result(self._outputs)
-        return future.then(self._outcome)
+        return future.then(self._get_result_or_raise)
 
     def _end(self) -> None:
         self._end_profile()
         self._ended.set()
 
-    def _outcome(self, _future: Future[Any]) -> Any:
+    def _get_result_or_raise(self, _future: Future[Any]) -> Any:
         if self._error is not None:
             raise self._error
         return self._outputs
 
 
-_SPINS = 1000  # polls without a sleep, about 1 ms
-_BURST = 100  # polls between naps, about 0.1 ms: a large message needs hundreds of them
-_NAP = 0.0002  # seconds
+_SPINS = 1000  # Polls before the first sleep, about 1 ms.
+_BURST = 100  # Polls between sleeps, about 0.1 ms. A large message needs hundreds of polls.
+_SLEEP_SECONDS = 0.0002
 
-ENDING = threading.Event()
-"""Set when the interpreter ends: nobody may call MPI from then on."""
+EXITING = threading.Event()
+"""Event that is set at interpreter exit, after which MPI must not be called."""
 
 
 def wait_until(done: Callable[[], bool], seconds: float, operation: str) -> None:
-    """Return when `done`, which lets MPI get on with `operation`.
+    """Poll `done` until it returns True. Each call of `done` lets MPI advance the operation.
 
-    Raises:
-        CommunicationError: it has taken more than `seconds`, or the program ends.
+    Raises CommunicationError after `seconds`, or if the program exits first.
     """
-    end = time.monotonic() + seconds
+    deadline = time.monotonic() + seconds
     polls = 0
     while not done():
         polls += 1
         if polls < _SPINS or polls % _BURST:
             continue
-        if time.monotonic() > end:
+        if time.monotonic() > deadline:
             raise CommunicationError(
-                f"{operation} has waited {seconds:g} seconds for other ranks: see that all of them call it, or give "
-                "init_process_group a longer timeout."
+                f"{operation} timed out after waiting {seconds:g} seconds for other ranks. Check that all ranks call "
+                "it, or pass a longer timeout to init_process_group."
             )
-        if ENDING.is_set():
-            raise CommunicationError(f"the program ended before {operation} did: wait for what async_op=True returns.")
-        time.sleep(_NAP)
-
-
-# The collectives of one group, one after the other in the order of the calls, on a thread of their own.
+        if EXITING.is_set():
+            raise CommunicationError(
+                f"The program exited before {operation} finished. Call wait() on the handle that async_op=True returns."
+            )
+        time.sleep(_SLEEP_SECONDS)
 
 
 class Ordered:
-    """Runs what it is given. Where MPI allows no calls from another thread, at once on the caller's."""
+    """Queue that runs the collectives of one group in call order on a background thread.
+
+    If MPI does not allow calls from other threads, each collective runs immediately on the calling thread.
+    """
 
     def __init__(self) -> None:
         self._threaded = MPI.Query_thread() == MPI.THREAD_MULTIPLE
         self._queue: SimpleQueue[CollectiveWork | None] = SimpleQueue()
         self._thread = threading.Thread(target=self._work, name="anabranch-collectives", daemon=True)
-        self._turn = threading.Lock()  # a collective may be several calls of MPI, which must not mix with another's
-        self._counter = threading.Lock()
+        self._lock = threading.Lock()  # A collective may be several MPI calls, which must not interleave with others.
+        self._counter_lock = threading.Lock()
         self._waiting = 0
         self._failure: Exception | None = None
-        _ALL.append(self)
+        _QUEUES.append(self)
 
     def start(self, work: CollectiveWork, waited_for: bool) -> None:
-        """Run `work` after all that was started before; now, if the caller is going to wait for it anyway.
+        """Run `work` after all earlier collectives. It runs inline if the queue is empty and the caller will wait.
 
-        What a callback of a future starts runs now, too: the thread that calls it is the one that would have to.
+        A collective started from a future's callback also runs inline, because that is already the background thread.
         """
         if not self._threaded or threading.current_thread() is self._thread or (waited_for and self._waiting == 0):
             self._run(work)
             return
-        with self._counter:
+        with self._counter_lock:
             self._waiting += 1
             self._queue.put(work)
             if self._thread.ident is None:
                 self._thread.start()
 
     def close(self) -> None:
-        """End the thread when it has run what it was given."""
+        """Let the background thread exit after it has run the queued collectives."""
         self._threaded = False
         self._queue.put(None)
 
     def end(self) -> None:
-        """Return when the thread has ended, and nobody can run anything any more.
+        """Join the background thread and prevent any further collective from running.
 
-        A thread that tells a future of its outcome when the interpreter is gone would abort the process.
+        A thread that completes a future after interpreter shutdown would abort the process.
         """
         self.close()
         if self._thread.ident is not None:
             self._thread.join()
-        self._turn.acquire()
+        self._lock.acquire()
 
     def _work(self) -> None:
         while (work := self._queue.get()) is not None:
             self._run(work)
-            with self._counter:
+            with self._counter_lock:
                 self._waiting -= 1
 
     def _run(self, work: CollectiveWork) -> None:
-        with self._turn:
+        with self._lock:
             if self._failure is None:
-                self._failure = CommunicationError("a collective of this group was broken off: make a new group.")
-                work.run()  # which a Ctrl-C may leave
+                self._failure = CommunicationError("A collective of this group was interrupted. Create a new group.")
+                work.run()  # If Ctrl-C interrupts this, the error above stays set.
                 self._failure = work.exception()
-            else:  # the ranks are no longer at the same place: what comes next here would meet another collective
+            else:  # The ranks are out of sync, so this collective could be matched with a different one.
                 work.fail(self._failure)
         work.tell()
 
 
-_ALL: list[Ordered] = []
+_QUEUES: list[Ordered] = []
 
 
 def _end() -> None:
-    """Let no thread call MPI any more, which is about to be finalized."""
-    ENDING.set()  # who waits for other ranks gives up
-    for ordered in _ALL:
+    """Stop all background threads from calling MPI before it is finalized."""
+    EXITING.set()  # This aborts operations that are waiting for other ranks.
+    for ordered in _QUEUES:
         ordered.end()
 
 
@@ -238,13 +242,13 @@ atexit.register(_end)
 
 class _Request(Protocol):
     def done(self) -> bool:
-        """Whether it has ended; raises what went wrong."""
+        """Return whether the transfer has completed, and raise its error if it failed."""
         ...
 
 
 @leave_alone
 class MessageWork(Work):
-    """A message under way."""
+    """`Work` handle of a non-blocking send or receive."""
 
     def __init__(self, request: _Request, seconds: float, operation: str) -> None:
         super().__init__()
@@ -252,13 +256,13 @@ class MessageWork(Work):
         self._end_profile: Callable[[], None] | None = begin(operation)
 
     def wait(self, timeout: timedelta = timedelta(0)) -> bool:
-        """Return when it has ended."""
-        own = timeout.total_seconds()
-        wait_until(self.is_completed, own if own > 0 else self._seconds, self._operation)
+        """Block until the transfer completes."""
+        seconds = timeout.total_seconds()
+        wait_until(self.is_completed, seconds if seconds > 0 else self._seconds, self._operation)
         return True
 
     def is_completed(self) -> bool:
-        """Whether it has ended."""
+        """Return whether the transfer has completed."""
         ended = self._request.done()
         if ended and self._end_profile is not None:
             self._end_profile()
@@ -266,45 +270,45 @@ class MessageWork(Work):
         return ended
 
     def is_success(self) -> bool:
-        """Whether it has ended."""
+        """Return whether the transfer has completed. A failed transfer raises its error."""
         return self.is_completed()
 
     def _source_rank(self) -> int:
         if not isinstance(self._request, FromAnybody) or self._request.source is None:
-            raise Unsupported("a message's source is known of a recv from any rank, once it has been waited for.")
+            raise Unsupported("The source rank is available only after a recv from any rank. Call wait() on it first.")
         return self._request.source
 
     def source_rank(self) -> int:
-        """The sender of a message that was received from any rank."""
+        """Return the sender of a completed any-source receive."""
         return self._source_rank()
 
     def get_future(self) -> Future[list[Tensor]]:
-        """Not for messages, as in other back ends."""
-        raise Unsupported("send and recv have no future: call wait() on what isend and irecv return.")
+        """Raise Unsupported, because sends and receives have no future, as in other backends."""
+        raise Unsupported("send and recv do not support futures. Call wait() on the handle from isend or irecv.")
 
 
 class FromAnybody:
-    """A message that is expected into the memory of `out` from whoever sends first."""
+    """A pending receive into `out` that accepts a message from any rank."""
 
-    def __init__(self, anybody: "Anybody", out: Tensor, tag: int) -> None:
+    def __init__(self, queue: "Anybody", out: Tensor, tag: int) -> None:
         self.source: int | None = None
-        self._anybody, self._out, self._tag = anybody, out, tag
+        self._receive_queue, self._out, self._tag = queue, out, tag
         self._error: CommunicationError | None = None
 
     def advance(self) -> bool:
-        """Let the group's receives get on, and whether this one has ended, well or not."""
-        self._anybody.match(self._tag)
+        """Poll the group's any-source receives, and return whether this one has finished, successfully or not."""
+        self._receive_queue.match(self._tag)
         return self.source is not None or self._error is not None
 
     def done(self) -> bool:
-        """Whether it has ended; raises what went wrong."""
+        """Return whether the receive has completed, and raise its error if it failed."""
         ended = self.advance()
         if self._error is not None:
             raise self._error
         return ended
 
     def take(self, comm: MpiCommunicator) -> bool:
-        """Take the next message if one is there, and whether this receive waits for none any more."""
+        """Receive the next message if one has arrived. Return whether this receive has completed or failed."""
         try:
             self.source = comm.recv(self._out, tag=self._tag, timeout=0)
         except ReceiveTimeout:
@@ -316,24 +320,24 @@ class FromAnybody:
 
 
 class Anybody:
-    """The receives of one group that wait for whoever sends first, in the order in which they were started."""
+    """FIFO queues of a process group's pending any-source receives, one queue per tag."""
 
     def __init__(self, comm: MpiCommunicator) -> None:
         self._comm = comm
-        self._turn = threading.Lock()
+        self._lock = threading.Lock()
         self._queues: dict[int, deque[FromAnybody]] = defaultdict(deque)
 
     def start(self, out: Tensor, tag: int) -> FromAnybody:
-        """Receive into `out`."""
+        """Start a non-blocking receive from any rank into `out`."""
         receive = FromAnybody(self, out, tag)
-        PROGRESS.watch(receive)  # first, for once it is in the queue it may end, and be forgotten
-        with self._turn:
+        PROGRESS.watch(receive)  # Register first: once queued, the receive may finish and unregister at any time.
+        with self._lock:
             self._queues[tag].append(receive)
         return receive
 
     def match(self, tag: int) -> None:
-        """Give the messages that have come to the receives that wait for them."""
-        with self._turn:
+        """Assign arrived messages with `tag` to the waiting receives, oldest first."""
+        with self._lock:
             queue = self._queues[tag]
             while queue and queue[0].take(self._comm):
                 queue.popleft()

@@ -1,4 +1,4 @@
-"""Ranks that mpirun or srun started. Importing any part of it starts MPI."""
+"""MPI backend for ranks launched by mpirun or srun. Importing any module of this package initializes MPI."""
 
 from anabranch.comm.mpi.communicator import MpiCommunicator
 

@@ -1,4 +1,4 @@
-"""Tensors as MPI buffers, and background progress for the messages that use them."""
+"""Conversion of tensors to MPI buffers, and a background thread that advances pending MPI transfers."""
 
 import atexit
 import threading
@@ -14,34 +14,31 @@ from anabranch.comm.mpi.library import MPI
 from anabranch.comm.reduce import HALF
 from anabranch.utils.launch_info import is_cuda_aware
 
-# Messages get on while this process computes: MPI libraries move large ones only inside of a call, so a thread calls.
-#
-# MPI must allow calls from all threads. It does as mpi4py starts it; where not, messages get on at `done()` and
-# `wait()`.
-
-
-_PERIOD = 0.001  # seconds between calls while something is under way
+_PERIOD = 0.001  # Seconds between MPI calls while an operation is pending.
 
 
 class Pending(Protocol):
-    """What the thread brings to its end."""
+    """A non-blocking operation that the progress thread polls until it finishes."""
 
     def advance(self) -> bool:
-        """Let MPI get on with it, and whether it has ended. Raises nothing, waits for nobody."""
+        """Poll the operation and return whether it has finished. Never raises or blocks."""
         ...
 
 
 class ProgressEngine:
-    """The operations of this process that are under way, and the thread that lets MPI get on with them.
+    """Background thread that polls this process's pending MPI operations, so that they overlap with computation.
 
-    It also holds them: a request that its owner forgets still has memory that MPI reads or writes.
+    MPI libraries transfer large messages only during an MPI call. The thread needs `MPI_THREAD_MULTIPLE`, which mpi4py
+    requests by default. Without it, messages advance only in `done()` and `wait()`.
+
+    The engine also keeps pending operations alive, because MPI still accesses the buffer of a dropped request.
     """
 
     def __init__(self, threaded: bool) -> None:
         self._pending: set[Pending] = set()
         self._changed = threading.Condition()
         self._thread = threading.Thread(target=self._run, name="anabranch-mpi", daemon=True) if threaded else None
-        self._ended = False
+        self._stopped = False
         self._device: torch.device | None = None
 
     def use_device(self, device: torch.device) -> None:
@@ -52,24 +49,24 @@ class ProgressEngine:
         self._device = device
 
     def watch(self, operation: Pending) -> None:
-        """Let `operation` get on until `forget`."""
+        """Poll `operation` in the background until it is unregistered."""
         with self._changed:
             self._pending.add(operation)
-            if self._thread is None or self._ended:
+            if self._thread is None or self._stopped:
                 return
             if self._thread.ident is None:
                 self._thread.start()
             self._changed.notify()
 
     def forget(self, operation: Pending) -> None:
-        """`operation` has ended."""
+        """Stop polling a finished operation."""
         with self._changed:
             self._pending.discard(operation)
 
     def end(self) -> None:
-        """Make no more calls: MPI is about to be finalized."""
+        """Stop the progress thread before MPI is finalized."""
         with self._changed:
-            self._ended = True
+            self._stopped = True
             self._changed.notify()
         if self._thread is not None and self._thread.ident is not None:
             self._thread.join()
@@ -77,9 +74,9 @@ class ProgressEngine:
     def _run(self) -> None:
         current = None
         while self._await_work():
-            # First the nap: whoever started the operation has just called MPI, and short ones need no help.
+            # Sleep first: the caller has just called MPI, and short operations finish without this thread.
             time.sleep(_PERIOD)
-            for operation in self._under_way():
+            for operation in self._list_pending():
                 if (device := self._device) is not None and device != current:
                     torch.cuda.set_device(device)
                     torch.cuda.current_stream(device).synchronize()  # set_device alone may not bind the context
@@ -88,32 +85,32 @@ class ProgressEngine:
 
     def _await_work(self) -> bool:
         with self._changed:
-            self._changed.wait_for(lambda: self._pending or self._ended)
-            return not self._ended
+            self._changed.wait_for(lambda: self._pending or self._stopped)
+            return not self._stopped
 
-    def _under_way(self) -> list[Pending]:
+    def _list_pending(self) -> list[Pending]:
         with self._changed:
-            return [] if self._ended or MPI.Is_finalized() else list(self._pending)
+            return [] if self._stopped or MPI.Is_finalized() else list(self._pending)
 
 
 PROGRESS = ProgressEngine(MPI.Query_thread() == MPI.THREAD_MULTIPLE)
-# Runs before mpi4py finalizes MPI, which it does when the interpreter is gone.
+# This runs before mpi4py finalizes MPI, which happens after the interpreter has shut down.
 atexit.register(PROGRESS.end)
 
 
-_NUMPY = frozenset({torch.float64, torch.float32, torch.int64, torch.int32, torch.int16, torch.int8, torch.uint8})
+_MPI_DTYPES = frozenset({torch.float64, torch.float32, torch.int64, torch.int32, torch.int16, torch.int8, torch.uint8})
 
 
 def buffer(x: Tensor) -> NDArray[Any]:
-    """The memory of the contiguous `x` as a flat array.
+    """Return a flat view of the contiguous tensor `x` that can be passed to MPI as a buffer.
 
-    Half precision comes as int16 and what MPI has no type for as bytes: good for moving, not for MPI's arithmetic.
-    Ask for it right before MPI takes it: a GPU's memory is ready then, and perhaps not later.
+    Half precision is viewed as int16, and other dtypes that MPI lacks as bytes, so MPI can copy but not reduce them.
+    Call this immediately before the MPI call, because it synchronizes the CUDA stream of a GPU tensor.
     """
-    flat = x.view(-1) if x.dtype in _NUMPY else x.view(-1).view(torch.int16 if x.dtype in HALF else torch.uint8)
+    flat = x.view(-1) if x.dtype in _MPI_DTYPES else x.view(-1).view(torch.int16 if x.dtype in HALF else torch.uint8)
     if x.device.type == "cuda" and is_cuda_aware():
         PROGRESS.use_device(x.device)
-        torch.cuda.current_stream(x.device).synchronize()  # MPI knows nothing of what is under way there
-        return cast(NDArray[Any], flat)  # which mpi4py takes as it is
+        torch.cuda.current_stream(x.device).synchronize()  # MPI does not wait for pending CUDA kernels.
+        return cast(NDArray[Any], flat)  # mpi4py accepts CUDA tensors directly.
     check_memory(x)
     return flat.numpy()

@@ -1,4 +1,4 @@
-"""A world of MPI processes. Importing this module starts MPI; launch it with `mpirun`, or run it alone as one rank."""
+"""Communicator over MPI. Importing this module initializes MPI; a process started without mpirun is a single rank."""
 
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -51,14 +51,14 @@ class MpiReducer(OrderedReducer):
         if dtype in (torch.int64, torch.int32):
             return True
         if dtype not in (torch.float32, torch.float64):
-            return False  # Open MPI would add half precision's bit patterns, and its int8 and int16 sums saturate
+            return False  # Open MPI would add half precision's bit patterns, and its int8 and int16 sums saturate.
         if not self._ordered:
             return True
-        return self._size <= 2 and op in ("sum", "mean")  # a + b = b + a, but MPI's max may drop a NaN
+        return self._size <= 2 and op in ("sum", "mean")  # Addition commutes, but MPI's max may drop a NaN.
 
     def _get_chunk_buffer(self, x: Tensor, counts: Sequence[int]) -> Tensor:
         start = sum(counts[: self._rank])
-        return x[start : start + counts[self._rank]]  # MPI gathers in place, which saves a copy
+        return x[start : start + counts[self._rank]]  # MPI gathers in place, which saves a copy.
 
     def _allgather(self, x: Tensor, rows: Tensor) -> None:
         self._comm.Allgather(buffer(x), buffer(rows))
@@ -74,36 +74,39 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 
-def _translated(
+def _translate_errors(
     method: Callable[Concatenate["MpiCommunicator", P], R],
 ) -> Callable[Concatenate["MpiCommunicator", P], R]:
-    """`method`, with MPI's exceptions turned into Anabranch's, and its time counted."""
+    """Wrap `method` to convert MPI exceptions to Anabranch errors and to count its duration as blocked time."""
 
     @wraps(method)
-    def translated(self: "MpiCommunicator", /, *args: P.args, **kwargs: P.kwargs) -> R:
-        began, before = time.monotonic(), self._stood.seconds  # one operation may call another
+    def wrapper(self: "MpiCommunicator", /, *args: P.args, **kwargs: P.kwargs) -> R:
+        start_time, blocked_before = (
+            time.monotonic(),
+            self._blocked_time.seconds,
+        )  # Nested operations must not count twice.
         try:
             return method(self, *args, **kwargs)
         except MPI.Exception as error:
             raise self._failures.translate(error) from error
         finally:
-            self._stood.seconds = before + time.monotonic() - began
+            self._blocked_time.seconds = blocked_before + time.monotonic() - start_time
 
-    return translated
+    return wrapper
 
 
 class MpiCommunicator:
-    """A group of MPI ranks, as one of them sees it: see `anabranch.comm.base.Communicator`. Collective to create.
+    """Implementation of `anabranch.comm.base.Communicator` over an MPI communicator. Creating it is collective.
 
-    `ordered=False` leaves the order of float32 and float64 additions to MPI: faster from 3 ranks on, but the bits then
-    depend on the MPI library and the number of elements.
+    With `ordered=False`, MPI chooses the order of float32 and float64 additions. This is faster with 3 or more ranks,
+    but rounding then depends on the MPI library and the number of elements.
     """
 
     def __init__(
         self,
         mpi_comm: MPI.Intracomm,
         ordered: bool = True,
-        stood: Stood | None = None,
+        blocked_time: Stood | None = None,
         provides: frozenset[Feature] | None = None,
         alarm: Alarm | None = None,
     ) -> None:
@@ -111,34 +114,41 @@ class MpiCommunicator:
         self.size = mpi_comm.Get_size()
         self._comm = mpi_comm
         self._ordered = ordered
-        self._began, self._stood = time.monotonic(), stood or Stood()
+        self._start_time, self._blocked_time = time.monotonic(), blocked_time or Stood()
         self._reducer, self._shared = MpiReducer(mpi_comm, ordered), SharedReducer(self)
         self._failures = Failures(mpi_comm, ulfm_is_live(), alarm)
-        self._expected = Expected(mpi_comm, self._failures, self._stood)
+        self._expected = Expected(mpi_comm, self._failures, self._blocked_time)
         self._receiver = Receiver(mpi_comm, self._failures, self._expected)
         self.provides = self._find_features() if provides is None else provides
 
     @classmethod
     def world(cls, ordered: bool = True) -> "MpiCommunicator":
-        """All ranks that were launched together, with messages of its own, apart from those of other libraries."""
+        """Return a communicator over a duplicate of `COMM_WORLD`, which isolates its messages from other libraries."""
         return cls(MPI.COMM_WORLD.Dup(), ordered)
 
     def clock(self) -> float:
-        """Wall-clock seconds since the first communicator of this family was made."""
-        return time.monotonic() - self._began
+        """Return the wall-clock seconds since the root communicator, from which this one derives, was created."""
+        return time.monotonic() - self._start_time
 
-    def spent(self) -> Spent:
-        """Wall-clock seconds. Waiting is the time within operations, transfers and additions included."""
-        return Spent(self.clock() - self._stood.seconds, self._stood.seconds)
+    def time_spent(self) -> Spent:
+        """Return the wall-clock seconds spent computing and waiting.
+
+        All time inside communication operations counts as waiting, including transfers and reductions.
+        """
+        return Spent(self.clock() - self._blocked_time.seconds, self._blocked_time.seconds)
+
+    def spent(self) -> Spent:  # deprecated
+        """Call `time_spent`, of which this is a deprecated alias."""
+        return self.time_spent()
 
     @property
     def reads_gpus(self) -> bool:
-        """See `anabranch.comm.base`."""
+        """Whether the MPI library is CUDA-aware and accepts GPU tensors."""
         return is_cuda_aware()
 
-    @_translated
+    @_translate_errors
     def allreduce(self, x: Tensor, op: Op = "sum") -> None:
-        """Reduce `x` over all ranks, in rank order unless `ordered` is off, in place."""
+        """Reduce `x` in place over all ranks. The reduction runs in rank order unless `ordered` is false."""
         checks.check_reduction(x, op)
         if self._shared.takes(x):
             self._shared.allreduce(x.view(-1), op)
@@ -146,30 +156,30 @@ class MpiCommunicator:
             self._failures.meet()
             self._reducer.allreduce(x.view(-1), op)
 
-    @_translated
+    @_translate_errors
     def allgather(self, x: Tensor, out: Tensor) -> None:
         """Concatenate every rank's `x` [n] in rank order into `out` [size * n]."""
         checks.check_allgather(x, out, self.size)
         self._failures.meet()
         self._comm.Allgather(buffer(x), buffer(out))
 
-    @_translated
+    @_translate_errors
     def broadcast(self, x: Tensor, root: int) -> None:
-        """Overwrite `x` on every rank with `root`'s."""
+        """Overwrite `x` on every rank with the value from rank `root`."""
         checks.check_tensor(x, "broadcast")
         checks.check_rank(root, self.size, "broadcast's root")
         self._failures.meet()
         self._comm.Bcast(buffer(x), root)
 
-    @_translated
+    @_translate_errors
     def barrier(self) -> None:
-        """Wait until all ranks have come here."""
+        """Block until all ranks have entered the barrier."""
         self._failures.meet()
         self._comm.Barrier()
 
-    @_translated
+    @_translate_errors
     def gather(self, record: Json, root: int = 0) -> list[Json] | None:
-        """Every rank's `record`, in rank order, at `root`; None elsewhere."""
+        """Return every rank's `record` in rank order on rank `root`, and None on the other ranks."""
         checks.check_rank(root, self.size, "gather's root")
         data = torch.frombuffer(bytearray(records.encode(record)), dtype=torch.uint8)
         sizes = torch.empty(self.size, dtype=torch.int64)
@@ -178,52 +188,53 @@ class MpiCommunicator:
         if self.rank != root:
             self._comm.Gatherv(buffer(data), None, root)
             return None
-        everything = bytearray(int(sizes.sum()))
-        self._comm.Gatherv(buffer(data), [everything, sizes.tolist(), MPI.BYTE], root)
+        gathered = bytearray(int(sizes.sum()))
+        self._comm.Gatherv(buffer(data), [gathered, sizes.tolist(), MPI.BYTE], root)
         ends = sizes.cumsum(0).tolist()
-        return [records.decode(everything[end - size : end]) for size, end in zip(sizes.tolist(), ends, strict=True)]
+        return [records.decode(gathered[end - size : end]) for size, end in zip(sizes.tolist(), ends, strict=True)]
 
-    @_translated
+    @_translate_errors
     def send(self, x: Tensor, to: int, tag: int = 0) -> None:
-        """Send `x`. Returns when `x` may be reused; a large one waits until the receiver takes it."""
+        """Send `x` to rank `to` and return once `x` can be reused. A large message blocks until it is received."""
         checks.check_send(x, self.rank, self.size, to, tag)
         if alarm := self._failures.alarm:
             alarm.wait(self._comm.Isend(buffer(x), to, tag))
         else:
             self._comm.Send(buffer(x), to, tag)
 
-    @_translated
+    @_translate_errors
     def recv(self, out: Tensor, source: int | None = None, tag: int = 0, timeout: float | None = None) -> int:
-        """Receive into `out` from `source` (None: whoever comes first, in fair turns) and return the source.
+        """Receive a message into `out` and return the sender's rank.
 
-        The message's size is checked, but MPI does not tell its dtype: int32 and float32 pass for each other. Without
-        a source it raises `PeerLost` once for each death; call it again to go on.
+        The size of the message is checked but its dtype is not, so int32 and float32 are indistinguishable. With
+        `source=None`, senders are served round-robin, and `PeerLost` is raised once for each rank failure. Call `recv`
+        again to continue.
         """
         checks.check_recv(out, self.rank, self.size, source, tag, timeout)
         return self._receiver.recv(out, source, tag, timeout)
 
-    @_translated
+    @_translate_errors
     def isend(self, x: Tensor, to: int, tag: int = 0) -> Request:
-        """As `send`, which goes on while this rank computes. Write `x` again only when it is done."""
+        """Start a non-blocking send of `x` to rank `to`. Do not modify `x` until the request completes."""
         checks.check_send(x, self.rank, self.size, to, tag)
-        return start_sending(self._comm, x, to, tag, self._failures, self._stood)
+        return start_sending(self._comm, x, to, tag, self._failures, self._blocked_time)
 
-    @_translated
+    @_translate_errors
     def irecv(self, out: Tensor, source: int, tag: int = 0) -> Request:
-        """As `recv` from `source`, which goes on while this rank computes.
+        """Start a non-blocking receive from rank `source` into `out`.
 
-        A message of another size raises `CommunicationError` in `done` or `wait`.
+        If the message has a different size, the request's `done` or `wait` raises `CommunicationError`.
         """
         checks.check_recv(out, self.rank, self.size, source, tag, None)
         return self._expected.start(out, source, tag)
 
     @contextmanager
     def shared(self, local: Tensor) -> Iterator[Tensor]:
-        """Memory [n] that all ranks read and write as their own. Collective to open and to close.
+        """Open a tensor [n] in memory that all ranks share. Opening and closing are collective.
 
         Raises:
-            Unsupported: the ranks lie on several nodes.
-            CommunicationError: the ranks' `local` differ in size or dtype, or there is no room.
+            Unsupported: The ranks are on more than one node.
+            CommunicationError: `local` differs in size or dtype between ranks, or there is too little shared memory.
         """
         checks.check_shared(local)
         if Feature.SHARED not in self.provides:
@@ -234,16 +245,16 @@ class MpiCommunicator:
 
     @contextmanager
     def window(self, local: Tensor) -> Iterator[Window]:
-        """Open a window that starts with the contents of `local` [n] on each rank. Collective to open and to close.
+        """Open a one-sided window initialized with each rank's `local` [n]. Opening and closing are collective.
 
         Raises:
-            Unsupported: the ranks lie on several nodes.
+            Unsupported: The ranks are on more than one node.
         """
         checks.check_window(local)
         if Feature.WINDOW not in self.provides:
             raise Unsupported(
-                f"window needs the {self.size} ranks on one node, for between nodes MPI stalls until the owner calls "
-                "it: use a strategy with a served parameter server, or launch on one node."
+                f"An MPI window needs all {self.size} ranks on one node, because remote access stalls until the target "
+                "rank calls MPI. Use dedicated parameter server ranks, or launch on one node."
             )
         try:
             with open_window(self._comm, local, self._failures) as window:
@@ -251,60 +262,65 @@ class MpiCommunicator:
         except MPI.Exception as error:
             raise self._failures.translate(error) from error
 
-    @_translated
+    @_translate_errors
     def split(self, color: int | None, key: int = 0) -> "MpiCommunicator | None":
-        """Part the ranks by `color`, ordered by (`key`, rank). A rank that gives None gets None."""
+        """Split the ranks into one communicator per `color`, ordered by (`key`, rank). Return None for color None."""
         checks.check_color(color)
         self._failures.meet()
-        part = self._comm.Split(MPI.UNDEFINED if color is None else color, key)
-        return None if part == MPI.COMM_NULL else self._relative(MPI.Intracomm(part))
+        subcomm = self._comm.Split(MPI.UNDEFINED if color is None else color, key)
+        return None if subcomm == MPI.COMM_NULL else self._derive(MPI.Intracomm(subcomm))
 
-    @_translated
-    def of_node(self) -> "MpiCommunicator":
-        """The ranks of this node: see `anabranch.comm.base`."""
+    @_translate_errors
+    def split_by_node(self) -> "MpiCommunicator":
+        """Return a communicator of the ranks on this node. Collective."""
         self._failures.meet()
-        return self._relative(MPI.Intracomm(self._comm.Split_type(MPI.COMM_TYPE_SHARED)))
+        return self._derive(MPI.Intracomm(self._comm.Split_type(MPI.COMM_TYPE_SHARED)))
+
+    def of_node(self) -> "MpiCommunicator":  # deprecated
+        """Call `split_by_node`, of which this is a deprecated alias."""
+        return self.split_by_node()
 
     def alone(self) -> "MpiCommunicator":
-        """A communicator of this rank only. Not collective."""
-        # No duplicate: a rank sends itself no message, so there is none that another library could mistake for its own.
-        return self._relative(MPI.COMM_SELF)
+        """Return a communicator that contains only this rank. Not collective."""
+        # COMM_SELF needs no duplicate: a rank never sends to itself, so no other library can intercept a message.
+        return self._derive(MPI.COMM_SELF)
 
     def failed(self) -> frozenset[int]:
-        """Ranks of this communicator that are known to be dead; always none without ULFM."""
+        """Return the ranks that are known to have failed. The set is always empty without MPI fault tolerance."""
         return self._failures.dead()
 
-    @_translated
+    @_translate_errors
     def shrink(self) -> "MpiCommunicator":
-        """A communicator of the survivors, in the old order.
+        """Return a communicator of the surviving ranks, in their original order.
 
-        Where a rank is dead, this breaks off whatever else goes on in the old communicator.
+        If a rank has failed, this aborts all pending operations on the old communicator.
 
         Raises:
-            Unsupported: this MPI does not survive a death.
+            Unsupported: MPI fault tolerance (ULFM) is not enabled.
         """
         if not self._failures.live:
             raise Unsupported(
-                "shrink needs an MPI that survives a death: launch with  mpirun --with-ft ulfm  (Open MPI 5)"
+                "Continuing after a rank failure needs MPI fault tolerance. Launch with `mpirun --with-ft ulfm` "
+                "(Open MPI 5)."
             )
-        # A survivor may still wait for another survivor, which is on its way here: without this it never comes.
+        # Revoking unblocks survivors that are waiting for another survivor and would otherwise never call shrink.
         if self._failures.dead() and not self._comm.Is_revoked():
             self._comm.Revoke()
-        while (alive := self._shrunk()) is None:
+        while (survivors := self._try_shrink()) is None:
             pass
-        return self._relative(alive, self.provides)
+        return self._derive(survivors, self.provides)
 
-    def _shrunk(self) -> MPI.Intracomm | None:
-        """The survivors; None, on all of them, where one more has died over it, which some notice and others do not."""
-        alive = None
+    def _try_shrink(self) -> MPI.Intracomm | None:
+        """Return a communicator of the surviving ranks, or None on all of them if another rank failed meanwhile."""
+        survivors = None
         with suppress(MPI.Exception):
-            alive = MPI.Intracomm(self._comm.Shrink())
-        return alive if self._failures.agree(alive is not None) else None
+            survivors = MPI.Intracomm(self._comm.Shrink())
+        return survivors if self._failures.agree(survivors is not None) else None
 
-    def _relative(self, mpi_comm: MPI.Intracomm, provides: frozenset[Feature] | None = None) -> "MpiCommunicator":
-        relative = MpiCommunicator(mpi_comm, self._ordered, self._stood, provides, self._failures.alarm)
-        relative._began = self._began
-        return relative
+    def _derive(self, mpi_comm: MPI.Intracomm, provides: frozenset[Feature] | None = None) -> "MpiCommunicator":
+        derived = MpiCommunicator(mpi_comm, self._ordered, self._blocked_time, provides, self._failures.alarm)
+        derived._start_time = self._start_time
+        return derived
 
     def _find_features(self) -> frozenset[Feature]:
         features = {Feature.ANY_SOURCE}

@@ -1,4 +1,4 @@
-"""What MPI tells of dead ranks. It goes on after a death only with ULFM: `mpirun --with-ft ulfm`."""
+"""Detection of failed MPI ranks. Surviving a failure needs MPI fault tolerance (ULFM): `mpirun --with-ft ulfm`."""
 
 import ctypes
 import time
@@ -7,66 +7,66 @@ from functools import cache
 from anabranch.comm.mpi.library import MPI
 from anabranch.errors import CommunicationError, PeerLost, RankFailed
 
-# How a rank that has failed wakes those who wait for it.
-#
-# MPI cannot leave a collective operation that one rank never enters. So each is preceded by a barrier that does not
-# block, beside which ranks listen for the alarm.
-
-
-_GRACE = 0.5  # seconds for a barrier that all have entered: those who have passed it count on this rank
+# Seconds to wait for a request after an alarm. If all ranks entered a barrier, some may already depend on this rank.
+_GRACE_SECONDS = 0.5
 
 
 class Alarm:
-    """Among the ranks of `comm`, which carries no other messages."""
+    """Signal with which a rank that raised an exception wakes the ranks that are waiting for it.
+
+    MPI cannot leave a collective that one rank never enters. Each collective is therefore preceded by a non-blocking
+    barrier, during which ranks also wait for this signal. `comm` must carry no other messages.
+    """
 
     def __init__(self, comm: MPI.Intracomm) -> None:
         self._comm = comm
-        self._heard = comm.Irecv(bytearray(), MPI.ANY_SOURCE)
+        self._signal = comm.Irecv(bytearray(), MPI.ANY_SOURCE)
 
     def sound(self) -> None:
-        """Tell all other ranks."""
+        """Notify all other ranks that this rank has failed."""
         for rank in set(range(self._comm.Get_size())) - {self._comm.Get_rank()}:
             self._comm.Isend(b"", rank).Free()
 
     def check(self) -> None:
-        """Raise RankFailed if it was sounded."""
-        if self._heard.Test():
-            raise RankFailed("another rank has failed.")
+        """Raise RankFailed if another rank has signaled a failure."""
+        if self._signal.Test():
+            raise RankFailed("Another rank has failed. See that rank's error for the cause.")
 
     def wait(self, request: MPI.Request) -> None:
-        """Wait for `request`, or raise RankFailed."""
-        if self._heard != MPI.REQUEST_NULL:
-            MPI.Request.Waitany([request, self._heard])
-        if not ends_within(request, _GRACE):
+        """Wait for `request`, or raise RankFailed if another rank signals a failure first."""
+        if self._signal != MPI.REQUEST_NULL:
+            MPI.Request.Waitany([request, self._signal])
+        if not ends_within(request, _GRACE_SECONDS):
             self.check()
 
     def close(self) -> None:
-        """Listen no longer."""
-        if self._heard != MPI.REQUEST_NULL:
-            self._heard.Cancel()
-            self._heard.Wait()
+        """Stop listening for failure signals."""
+        if self._signal != MPI.REQUEST_NULL:
+            self._signal.Cancel()
+            self._signal.Wait()
 
 
 def ends_within(request: MPI.Request, seconds: float) -> bool:
-    """Whether `request` does."""
-    until = time.monotonic() + seconds
+    """Poll `request` and return whether it completes within `seconds`."""
+    deadline = time.monotonic() + seconds
     while not request.Test():
-        if time.monotonic() > until:
+        if time.monotonic() > deadline:
             return False
         time.sleep(0.001)
     return True
 
 
-_FAILURES = frozenset({MPI.ERR_PROC_FAILED, MPI.ERR_PROC_FAILED_PENDING, MPI.ERR_REVOKED})
-_PATIENCE = {True: 2.0, False: 0.2}  # seconds, certain of a failure or not; deaths were seen after 6 to 31 ms
+_FAILURE_CLASSES = frozenset({MPI.ERR_PROC_FAILED, MPI.ERR_PROC_FAILED_PENDING, MPI.ERR_REVOKED})
+# Seconds to wait for MPI to identify failed ranks, keyed by whether a failure is certain. We measured 6 to 31 ms.
+_DETECTION_SECONDS = {True: 2.0, False: 0.2}
 
 
 @cache
 def ulfm_is_live() -> bool:
-    """Whether the running MPI library survives the death of a rank.
+    """Return whether MPI fault tolerance (ULFM) is enabled, so that the job survives a rank failure.
 
-    Asked of the library, for the functions exist and `Get_failed` answers "nobody" without ULFM too; and mpirun's
-    option is only one of the ways to switch it on.
+    This reads the library's internal flag. The ULFM functions also exist when it is disabled (`Get_failed` then returns
+    an empty group), and the mpirun option is only one way to enable it.
     """
     vendor, version = MPI.get_vendor()
     if vendor != "Open MPI" or version < (5, 0, 0):
@@ -74,12 +74,18 @@ def ulfm_is_live() -> bool:
     # The attribute MPI_FT has the same value, but mpi4py does not export its key, which may change between versions.
     try:
         return ctypes.c_bool.in_dll(ctypes.CDLL(MPI.__file__), "ompi_ftmpi_enabled").value
-    except (OSError, ValueError):  # built without fault tolerance
+    except (OSError, ValueError):  # The library was built without fault tolerance.
         return False
 
 
 class Failures:
-    """The dead of one communicator. `told`: those that this rank has heard of by an exception or from `dead`."""
+    """Tracker of the failed ranks of one MPI communicator.
+
+    Attributes:
+        live: Whether MPI fault tolerance (ULFM) is enabled.
+        alarm: Signal that another rank has raised an exception, if the ranks use one.
+        told: Failed ranks that the caller already knows of, from an exception or from `dead`.
+    """
 
     def __init__(self, comm: MPI.Comm, live: bool, alarm: Alarm | None = None) -> None:
         self.live, self.alarm = live, alarm
@@ -87,58 +93,64 @@ class Failures:
         self._comm = comm
 
     def check_alarm(self) -> None:
-        """Raise RankFailed if another rank has raised an exception, where ranks tell each other of that."""
+        """Raise RankFailed if another rank has signaled an exception. Does nothing without an alarm."""
         if self.alarm:
             self.alarm.check()
 
     def meet(self) -> None:
-        """Return when no rank will miss the next collective operation for an exception; else as `check_alarm`."""
+        """Wait until all ranks reach the next collective, or raise RankFailed. Does nothing without an alarm."""
         if self.alarm:
             self.alarm.wait(self._comm.Ibarrier())
 
     def dead(self) -> frozenset[int]:
-        """Ranks that are known to be dead."""
-        self.told |= self._find()
+        """Return the ranks that are known to have failed, and mark them as reported."""
+        self.told |= self._query_failed_ranks()
         return self.told
 
     def check_news(self) -> None:
-        """Raise PeerLost if somebody has died that this rank has not heard of; and let any-source receives go on."""
+        """Raise PeerLost for rank failures not yet reported, and acknowledge them so any-source receives continue."""
         if not self.live:
             return
-        dead = self._find()
+        dead = self._query_failed_ranks()
         if dead:
             self._comm.Ack_failed()
         if self._comm.Is_revoked() or dead - self.told:
             self.told |= dead
             raise PeerLost(self.told)
 
-    def agree(self, well: bool) -> bool:
-        """Whether all survivors say so, and nobody has died over it: the same on every one of them. Collective."""
+    def agree(self, succeeded: bool) -> bool:
+        """Return whether all surviving ranks passed True and no rank failed meanwhile.
+
+        Collective. The result is the same on every surviving rank.
+        """
         self._comm.Ack_failed()
         try:
-            return bool(self._comm.Agree(int(well)))
-        except MPI.Exception:  # a death that is new to one of them
+            return bool(self._comm.Agree(int(succeeded)))
+        except MPI.Exception:  # Some rank had not yet acknowledged a failure.
             return False
 
     def translate(self, error: MPI.Exception) -> CommunicationError:
-        """The error to raise for MPI's `error`."""
-        certain = error.Get_error_class() in _FAILURES
-        if (self.live and self._await_names(_PATIENCE[certain])) or certain:
+        """Convert an MPI exception to PeerLost if a rank has failed, and to CommunicationError otherwise."""
+        certain = error.Get_error_class() in _FAILURE_CLASSES
+        if (self.live and self._wait_for_failed_ranks(_DETECTION_SECONDS[certain])) or certain:
             return PeerLost(self.told)
-        see = "see that all ranks call the same operations"
+        hint = "Check that all ranks call the same operations"
         if error.Get_error_class() == MPI.ERR_ARG and MPI.Get_version() < (4, 0):
-            see += ", and that no tensor has 2^31 elements or more, which MPI 3 does not take"
-        return CommunicationError(f"MPI failed with {error.Get_error_string()}: {see}.")
+            hint += ", and that no tensor has 2^31 or more elements, which MPI 3 does not support"
+        return CommunicationError(f"MPI failed with {error.Get_error_string()}. {hint}.")
 
-    def _await_names(self, seconds: float) -> bool:
-        """Wait a little for the names of the dead: an operation may break off before the death is known here."""
-        end = time.monotonic() + seconds
-        while not self.dead() and time.monotonic() < end:
-            MPI.COMM_SELF.Iprobe()  # Get_failed alone does not let MPI take in the news
+    def _wait_for_failed_ranks(self, seconds: float) -> bool:
+        """Wait up to `seconds` for MPI to identify a failed rank, and return whether it did.
+
+        An operation can abort before this rank learns of the failure.
+        """
+        deadline = time.monotonic() + seconds
+        while not self.dead() and time.monotonic() < deadline:
+            MPI.COMM_SELF.Iprobe()  # Get_failed alone does not make MPI process failure notifications.
             time.sleep(0.001)
         return bool(self.told)
 
-    def _find(self) -> frozenset[int]:
+    def _query_failed_ranks(self) -> frozenset[int]:
         if not self.live:
             return frozenset()
         failed = self._comm.Get_failed()

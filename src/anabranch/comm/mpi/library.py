@@ -1,4 +1,4 @@
-"""The one place that loads MPI: importing it starts the MPI library, or says how to get one."""
+"""Single import point for mpi4py. Importing it initializes MPI, or raises an error with installation advice."""
 
 import os
 
@@ -8,8 +8,8 @@ from anabranch.utils.launch_info import leave_step, local_ranks
 
 leave_step()
 
-# Over TCP Open MPI has the receiver ask for the body of a large message, and what it asks waits behind the body of its
-# own one: at 1 Gbit/s an allreduce takes twice as long. These flags (send, inplace) let it send without being asked.
+# Over TCP, Open MPI waits for the receiver to request the body of a large message, and that request queues behind the
+# receiver's outgoing data. At 1 Gbit/s this doubles the time of an allreduce. These flags (send, inplace) avoid it.
 os.environ.setdefault("OMPI_MCA_btl_tcp_flags", "9")
 
 # Ranks need not agree on this folder: the one that creates a segment sends its path to the others.

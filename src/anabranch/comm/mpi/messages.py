@@ -16,59 +16,59 @@ from anabranch.comm.mpi.failures import Failures
 from anabranch.comm.mpi.library import MPI
 from anabranch.errors import CommunicationError, ReceiveTimeout
 
-_SPINS = 300  # polls without a sleep
-_BURST = 100  # polls between naps, about 0.1 ms: a large message may need hundreds of the sender too
-_NAP = 0.0002  # seconds between bursts from then on: MPI's own wait would keep a core busy that others compute on
+_SPINS = 300  # Polls before the first sleep.
+_BURST = 100  # Polls between sleeps, about 0.1 ms. A large message may need hundreds of polls on the sender too.
+_SLEEP_SECONDS = (
+    0.0002  # Seconds to sleep between bursts. MPI's blocking wait would occupy a core that other ranks need.
+)
 
 
 @dataclass
 class Stood:
-    """How long a rank has stood still in operations, in seconds; one for a communicator and all its relatives."""
+    """Seconds that a rank has spent blocked in communication, shared by a communicator and those derived from it."""
 
     seconds: float = 0.0
 
 
 class _Transfer(Protocol):
-    """What a request is about."""
+    """The send or receive behind an `MpiRequest`."""
 
     def test(self) -> bool:
-        """Whether it has ended well; it waits for nobody. Raises what went wrong, when it has ended so."""
+        """Return whether the transfer has completed, without blocking. Raise its error if it failed."""
         ...
 
     def is_moving(self) -> bool:
-        """Whether the other rank is known to take part, so that it is going to end soon."""
+        """Return whether the peer is known to have started its side, so that the transfer will finish soon."""
         ...
 
 
 class MpiRequest:
-    """A message under way: see `anabranch.comm.base.Request`.
+    """Handle of a non-blocking MPI send or receive. Implements `anabranch.comm.base.Request`.
 
-    When it has failed, each call raises the same error.
+    After a failure, every call raises the same error.
     """
 
-    def __init__(self, transfer: _Transfer, turn: threading.Lock, failures: Failures, stood: Stood) -> None:
-        self._transfer, self._stood = transfer, stood
-        self._turn = turn  # MPI forbids two threads to test one request at once
+    def __init__(self, transfer: _Transfer, lock: threading.Lock, failures: Failures, blocked_time: Stood) -> None:
+        self._transfer, self._blocked_time = transfer, blocked_time
+        self._lock = lock  # MPI forbids two threads to test one request at the same time.
         self._failures = failures
-        self._over = False
+        self._finished = False
         self._error: MPI.Exception | CommunicationError | None = None
         if not self.advance():
             PROGRESS.watch(self)
 
     def advance(self) -> bool:
-        """Let MPI get on with it, and whether it has ended, well or not."""
-        with self._turn:
-            if not self._over and self._test():
-                self._over = True
+        """Poll the transfer and return whether it has finished, successfully or not."""
+        with self._lock:
+            if not self._finished and self._test():
+                self._finished = True
                 PROGRESS.forget(self)
-            return self._over
+            return self._finished
 
     def done(self) -> bool:
-        """Whether it has ended.
+        """Return whether the transfer has completed.
 
-        Raises:
-            PeerLost: the other rank is dead.
-            CommunicationError: it failed, or the message's size is not that of the tensor.
+        Raises PeerLost if the peer has failed, and CommunicationError for other errors such as a size mismatch.
         """
         if not self.advance():
             self._failures.check_alarm()
@@ -80,19 +80,19 @@ class MpiRequest:
         return True
 
     def wait(self) -> None:
-        """Return when it has ended. Raises as `done`."""
-        began = time.monotonic()
+        """Block until the transfer completes, and raise its error if it failed."""
+        start_time = time.monotonic()
         try:
             self._wait()
         finally:
-            self._stood.seconds += time.monotonic() - began
+            self._blocked_time.seconds += time.monotonic() - start_time
 
     def _wait(self) -> None:
         polls = 0
         while not self.done():
             polls += 1
             if polls > _SPINS and polls % _BURST == 0 and not self._transfer.is_moving():
-                time.sleep(_NAP)
+                time.sleep(_SLEEP_SECONDS)
 
     def _test(self) -> bool:
         try:
@@ -102,22 +102,22 @@ class MpiRequest:
             return True
 
 
-class _Sending:
-    """A message that goes out of the memory of `x`."""
+class _PendingSend:
+    """A non-blocking send that reads directly from the tensor `x`."""
 
     def __init__(self, comm: MPI.Comm, x: Tensor, to: int, tag: int) -> None:
-        self._memory = buffer(x)  # kept until MPI has read it
+        self._memory = buffer(x)  # The buffer must stay alive until MPI has read it.
         self._handle = comm.Isend(self._memory, to, tag)
 
     def test(self) -> bool:
         return self._handle.Test()
 
     def is_moving(self) -> bool:
-        return False  # MPI does not tell
+        return False  # MPI does not report whether the receiver has started.
 
 
-class _Receiving:
-    """A message that is expected into the memory of `out`."""
+class _PendingReceive:
+    """A non-blocking receive that writes directly into the tensor `out`."""
 
     def __init__(self, expected: "Expected", comm: MPI.Comm, out: Tensor, source: int, tag: int) -> None:
         self._expected = expected
@@ -141,7 +141,7 @@ class _Receiving:
         return self._handle is not None
 
     def take(self) -> bool:
-        """Take the next message, if one is there, and whether this receive waits for none any more."""
+        """Start receiving the next message if one has arrived. Return whether this receive was matched or failed."""
         try:
             return self._take()
         except MPI.Exception as error:
@@ -160,34 +160,34 @@ class _Receiving:
 
 
 class Expected:
-    """The receives that were started on one communicator and whose messages have not come, in their order.
+    """FIFO queues of a communicator's non-blocking receives that have not yet been matched with a message.
 
-    MPI is not told of them before: where a message is longer than the memory that MPI was given, Open MPI 5.0 writes
-    beyond its end. So each message is looked at first, and the receive gets it that was started first.
+    Receives are not posted to MPI in advance, because Open MPI 5.0 overruns a buffer that is shorter than the message.
+    Instead, each message is probed for its size and then assigned to the oldest waiting receive.
     """
 
-    def __init__(self, comm: MPI.Comm, failures: Failures, stood: Stood) -> None:
+    def __init__(self, comm: MPI.Comm, failures: Failures, blocked_time: Stood) -> None:
         self._comm = comm
-        self._failures, self._stood = failures, stood
-        self._queues: dict[tuple[int, int], deque[_Receiving]] = {}
-        self._turn = threading.Lock()  # one for all, for a receive is looked after by those that come after it
+        self._failures, self._blocked_time = failures, blocked_time
+        self._queues: dict[tuple[int, int], deque[_PendingReceive]] = {}
+        self._lock = threading.Lock()  # All receives share the lock, because polling one also advances earlier ones.
 
     def start(self, out: Tensor, source: int, tag: int) -> MpiRequest:
-        """Receive into `out` from `source`."""
-        buffer(out)  # refuses what has no memory
-        receiving = _Receiving(self, self._comm, out, source, tag)
-        with self._turn:
+        """Start a non-blocking receive from rank `source` into `out`."""
+        buffer(out)  # Raise now if MPI cannot access the tensor's memory.
+        receiving = _PendingReceive(self, self._comm, out, source, tag)
+        with self._lock:
             self._queues.setdefault((source, tag), deque()).append(receiving)
-        return MpiRequest(receiving, self._turn, self._failures, self._stood)
+        return MpiRequest(receiving, self._lock, self._failures, self._blocked_time)
 
     def claims(self, source: int, tag: int) -> bool:
-        """Whether the next message of `source` belongs to a receive that was started before."""
-        with self._turn:
+        """Return whether an earlier non-blocking receive is waiting for the next message from `source` with `tag`."""
+        with self._lock:
             self.match(source, tag)
             return (source, tag) in self._queues
 
     def match(self, source: int, tag: int) -> None:
-        """Give the messages that have come to the receives that wait for them. Only in the turn of this object."""
+        """Assign arrived messages to the waiting receives, oldest first. The caller must hold the lock."""
         queue = self._queues.get((source, tag))
         while queue and queue[0].take():
             queue.popleft()
@@ -195,52 +195,50 @@ class Expected:
             self._queues.pop((source, tag), None)
 
 
-def start_sending(comm: MPI.Comm, x: Tensor, to: int, tag: int, failures: Failures, stood: Stood) -> MpiRequest:
-    """Send `x` to the rank `to`."""
-    return MpiRequest(_Sending(comm, x, to, tag), threading.Lock(), failures, stood)
+def start_sending(comm: MPI.Comm, x: Tensor, to: int, tag: int, failures: Failures, blocked_time: Stood) -> MpiRequest:
+    """Start a non-blocking send of `x` to rank `to`."""
+    return MpiRequest(_PendingSend(comm, x, to, tag), threading.Lock(), failures, blocked_time)
 
 
 def landing(status: MPI.Status, source: int, out: Tensor) -> tuple[NDArray[Any] | None, CommunicationError | None]:
-    """Memory for the message that a probe has found, and the error where that is not `out`.
+    """Return the receive buffer for a probed message, and an error if its size differs from that of `out`.
 
-    A message that does not fit must be received all the same, or its sender would wait for ever. There is no memory for
-    one whose size MPI cannot tell.
+    A mismatched message is received into a scratch buffer, because its sender would otherwise block forever. The
+    buffer is None if MPI cannot determine the size.
     """
-    size = status.Get_elements(MPI.BYTE)  # Get_count is undefined from 2 GiB on
+    size = status.Get_elements(MPI.BYTE)  # Get_count is undefined for 2 GiB or more.
     if size == out.nbytes:
         return buffer(out), None
     if size == MPI.UNDEFINED:
         return None, misfit(source, "more than MPI can count", out)
-    words = torch.empty(-(-size // 8), dtype=torch.int64)  # MPI 3 takes less than 2^31 elements, of whatever size
-    return buffer(words), misfit(source, f"{size} bytes", out)
+    scratch = torch.empty(-(-size // 8), dtype=torch.int64)  # Wide elements stay below MPI 3's limit of 2^31 elements.
+    return buffer(scratch), misfit(source, f"{size} bytes", out)
 
 
-_RECEIVE_SPINS = 1000  # polls without a sleep, about 1 ms: a server answers fast while it is busy
+_RECEIVE_SPINS = 1000  # Polls before the first sleep, about 1 ms, so that a busy server responds quickly.
 
 
 class Receiver:
-    """The receiving end of one MPI communicator."""
+    """Blocking receives on one MPI communicator, with timeouts and round-robin choice among senders."""
 
     def __init__(self, comm: MPI.Comm, failures: Failures, expected: Expected) -> None:
         self._comm = comm
         self._failures = failures
         self._expected = expected
         self._size = comm.Get_size()
-        self._next = 0
+        self._next_source = 0
 
     def recv(self, out: Tensor, source: int | None, tag: int, timeout: float | None) -> int:
-        """Receive into `out` and return the source. `timeout` is in seconds.
+        """Receive a message into `out` and return the sender's rank.
 
-        Raises:
-            ReceiveTimeout: nothing came in time.
-            CommunicationError: the message's size is not that of `out`.
+        Raises ReceiveTimeout after `timeout` seconds, and CommunicationError if the message and `out` differ in size.
         """
         status = MPI.Status()
         self._failures.check_alarm()
         if source is not None and timeout is None and not (self._failures.alarm or self._expected.claims(source, tag)):
             message = self._comm.Mprobe(source, tag, status)
         else:
-            message = self._await(source, tag, timeout, status)
+            message = self._wait_for_message(source, tag, timeout, status)
         sender = status.Get_source()
         memory, error = landing(status, sender, out)
         if memory is not None:
@@ -249,21 +247,22 @@ class Receiver:
             raise error
         return sender
 
-    def _await(self, source: int | None, tag: int, timeout: float | None, status: MPI.Status) -> MPI.Message:
-        began = time.monotonic()
+    def _wait_for_message(self, source: int | None, tag: int, timeout: float | None, status: MPI.Status) -> MPI.Message:
+        start_time = time.monotonic()
         polls = 0
         while (message := self._poll(source, tag, status)) is None:
-            waited = time.monotonic() - began
+            waited = time.monotonic() - start_time
             if timeout is not None and waited >= timeout:
                 peer = "any rank" if source is None else f"rank {source}"
-                raise ReceiveTimeout(f"no message from {peer} (tag {tag}) within {timeout} s.")
+                raise ReceiveTimeout(f"No message arrived from {peer} (tag {tag}) within {timeout} s.")
             polls += 1
             if polls > _RECEIVE_SPINS:
                 self._failures.check_alarm()
                 if source is None:
                     self._failures.check_news()
-                if source is None or timeout is not None or not self._failures.alarm:  # else in the place of Mprobe
-                    time.sleep(_NAP)
+                # A receive that polls only to check the alarm replaces the blocking Mprobe, so it does not sleep.
+                if source is None or timeout is not None or not self._failures.alarm:
+                    time.sleep(_SLEEP_SECONDS)
         return message
 
     def _poll(self, source: int | None, tag: int, status: MPI.Status) -> MPI.Message | None:
@@ -278,16 +277,16 @@ class Receiver:
             if not self._failures.live:
                 raise
             self._failures.check_news()
-        return self._take_fairly(tag, status)
+        return self._probe_round_robin(tag, status)
 
-    def _take_fairly(self, tag: int, status: MPI.Status) -> MPI.Message | None:
-        """The waiting message of the rank that is next in turn: MPI's own choice may starve some ranks."""
+    def _probe_round_robin(self, tag: int, status: MPI.Status) -> MPI.Message | None:
+        """Return the next waiting message in round-robin order of senders, because MPI's choice can starve ranks."""
         for step in range(self._size):
-            source = (self._next + step) % self._size
+            source = (self._next_source + step) % self._size
             if source in self._failures.told or self._expected.claims(source, tag):
                 continue
             message = self._comm.Improbe(source, tag, status)
             if message is not None:
-                self._next = (source + 1) % self._size
+                self._next_source = (source + 1) % self._size
                 return message
         return None

@@ -1,6 +1,7 @@
-"""One-sided windows on MPI. Only accumulate functions, which alone are atomic: a Get that races one is undefined.
+"""One-sided communication (RMA windows) on MPI.
 
-`put` and `accumulate` of several ranks at once on one element have no defined result in MPI; each kind alone has.
+All access uses MPI's accumulate functions, because only they are atomic: a Get that races with one is undefined.
+Concurrent `put` calls or concurrent `accumulate` calls on one element are well defined, but a mix of both is not.
 """
 
 import os
@@ -32,7 +33,7 @@ _CODES = {dtype: code for code, dtype in enumerate(_TYPES)}
 
 
 class MpiWindow:
-    """See `anabranch.comm.base.Window`. `lengths` are the ranks' element counts."""
+    """MPI implementation of `anabranch.comm.base.Window`. `lengths` holds the number of elements on each rank."""
 
     def __init__(self, win: MPI.Win, local: Tensor, lengths: Sequence[int], failures: Failures) -> None:
         self.local, self._failures = local, failures
@@ -44,8 +45,8 @@ class MpiWindow:
         """Copy `owner`'s elements `[start : start + len(out)]` into `out`."""
         self._check("get", owner, out, start)
         result = buffer(out)
-        nothing = [result, 0, self._type]
-        self._win.Get_accumulate(nothing, [result, self._type], owner, [start, len(result), self._type], MPI.NO_OP)
+        empty_origin = [result, 0, self._type]
+        self._win.Get_accumulate(empty_origin, [result, self._type], owner, [start, len(result), self._type], MPI.NO_OP)
         self._win.Flush(owner)
 
     def put(self, owner: int, x: Tensor, start: int = 0) -> None:
@@ -59,35 +60,35 @@ class MpiWindow:
         self._combine(owner, x, start, MPI.SUM)
 
     def get_accumulate(self, owner: int, x: Tensor, out: Tensor, start: int = 0) -> None:
-        """Add `x` to `owner`'s elements from `start` on, with what they were before in `out`, which is other memory."""
+        """Add `x` to `owner`'s elements from `start` on, and copy their old values to `out`, a separate tensor."""
         self._check("get_accumulate", owner, x, start)
         self._check("get_accumulate", owner, out, start)
         check_exchange(x, out)
-        given, result = buffer(x), buffer(out)
-        place = [start, len(given), self._type]
-        self._win.Get_accumulate([given, self._type], [result, self._type], owner, place, MPI.SUM)
+        origin, result = buffer(x), buffer(out)
+        target = [start, len(origin), self._type]
+        self._win.Get_accumulate([origin, self._type], [result, self._type], owner, target, MPI.SUM)
         self._win.Flush(owner)
 
     def start_get(self, owner: int, out: Tensor, start: int = 0) -> Request:
-        """As `get`, and done when this returns: on one node it is this process that copies."""
+        """Run `get` and return a completed request. Within a node, the calling process does the copy itself."""
         self.get(owner, out, start)
         return Done()
 
     def start_accumulate(self, owner: int, x: Tensor, start: int = 0) -> Request:
-        """As `accumulate`, and done when this returns: on one node it is this process that adds."""
+        """Run `accumulate` and return a completed request. Within a node, the calling process does the addition."""
         self.accumulate(owner, x, start)
         return Done()
 
     def fetch_add(self, owner: int, index: int, by: int) -> int:
-        """Add `by` to one element of an int64 window and return the value before."""
+        """Add `by` to one element of an int64 window and return its previous value."""
         check_rank(owner, len(self._lengths), "the window's owner")
         self._failures.check_alarm()
         check_counter(self.local, owner, index, self._lengths[owner])
-        given = buffer(torch.tensor([by]))  # which MPI may read until the flush
-        before = torch.zeros(1, dtype=torch.int64)
-        self._win.Fetch_and_op(given, buffer(before), owner, index, MPI.SUM)
+        increment = buffer(torch.tensor([by]))  # MPI may read this buffer until the flush.
+        previous = torch.zeros(1, dtype=torch.int64)
+        self._win.Fetch_and_op(increment, buffer(previous), owner, index, MPI.SUM)
         self._win.Flush(owner)
-        return int(before)
+        return int(previous)
 
     def _check(self, operation: str, owner: int, x: Tensor, start: int) -> None:
         check_rank(owner, len(self._lengths), "the window's owner")
@@ -102,12 +103,12 @@ class MpiWindow:
 
 @contextmanager
 def open_window(comm: MPI.Intracomm, local: Tensor, failures: Failures) -> Iterator[MpiWindow]:
-    """A window over the ranks of `comm`. Its memory ends with it; `MpiWindow.local` is a copy from then on."""
+    """Open an MPI window over the ranks of `comm`. On exit, its memory is freed and `local` becomes a copy."""
     failures.meet()
-    lengths = _agree(comm, local)
+    lengths = _gather_lengths(comm, local)
     _check_space(comm, sum(lengths) * local.element_size())
     win = MPI.Win.Allocate(local.nbytes, local.element_size(), comm=comm)
-    # Win.Allocate's own memory: on other memory the library progresses only while the owner is inside MPI.
+    # Use the memory from Win.Allocate. With other memory, access progresses only while the owner is inside MPI.
     exposed = torch.frombuffer(win.tomemory(), dtype=local.dtype) if local.numel() else local.clone()
     exposed.copy_(local)
     win.Lock_all()
@@ -115,7 +116,7 @@ def open_window(comm: MPI.Intracomm, local: Tensor, failures: Failures) -> Itera
     comm.Barrier()
     window = MpiWindow(win, exposed, lengths, failures)
     yield window
-    # Not reached when the body fails: closing is collective, and the others may never come.
+    # Skip cleanup if the body raises: closing is collective, and the other ranks may never reach it.
     failures.meet()
     comm.Barrier()
     win.Sync()
@@ -129,13 +130,13 @@ def _check_space(comm: MPI.Intracomm, size: int) -> None:
 
     MPI itself would fail on one rank only, or create a sparse file that ends in SIGBUS.
     """
-    if comm.Get_size() == 1:  # uses private memory
+    if comm.Get_size() == 1:  # A single rank uses private memory.
         return
     default = DEV_SHM if os.access(DEV_SHM, os.W_OK) else tempfile.gettempdir()
     folder = Path(os.environ.get(_BACKING_FOLDER, default))
     free = torch.tensor([get_free_bytes(folder)])
     comm.Allreduce(MPI.IN_PLACE, buffer(free), MPI.MIN)
-    needed = size + size // 20 + (1 << 20)  # Open MPI demands 5% more, and adds its own state
+    needed = size + size // 20 + (1 << 20)  # Open MPI demands 5% more, and adds its own state.
     if int(free) < needed:
         raise NoRoom(
             f"An MPI window needs {needed:,} bytes of shared memory, but {folder} has {int(free):,} free. Free or "
@@ -143,18 +144,18 @@ def _check_space(comm: MPI.Intracomm, size: int) -> None:
         )
 
 
-def _agree(comm: MPI.Intracomm, local: Tensor) -> list[int]:
-    """Every rank's element count, once all are seen to have one dtype."""
-    mine = torch.tensor([local.numel(), _CODES[local.dtype]])
-    everyone = torch.empty(comm.Get_size(), 2, dtype=torch.int64)
-    comm.Allgather(buffer(mine), buffer(everyone))
-    lengths, codes = everyone.unbind(1)
+def _gather_lengths(comm: MPI.Intracomm, local: Tensor) -> list[int]:
+    """Return every rank's element count, after checking that all ranks use the same dtype."""
+    local_info = torch.tensor([local.numel(), _CODES[local.dtype]])
+    gathered = torch.empty(comm.Get_size(), 2, dtype=torch.int64)
+    comm.Allgather(buffer(local_info), buffer(gathered))
+    lengths, codes = gathered.unbind(1)
     for rank, code in enumerate(codes.tolist()):
         if code != _CODES[local.dtype]:
             other = str(list(_TYPES)[code]).removeprefix("torch.")
             raise CommunicationError(
-                f"the window is {dtype_name(local)} on rank {comm.Get_rank()} but {other} on rank {rank}: "
-                "open it with one dtype."
+                f"The window has dtype {dtype_name(local)} on rank {comm.Get_rank()} but {other} on rank {rank}. "
+                "Open it with the same dtype on all ranks."
             )
     counts: list[int] = lengths.tolist()
     return counts

@@ -1,4 +1,4 @@
-"""This process among the ranks that mpirun or srun started: joining them, and ending them all when one fails."""
+"""Startup and shutdown of the MPI backend: connecting the ranks, and aborting all of them when one fails."""
 
 import os
 import sys
@@ -12,62 +12,68 @@ from anabranch.comm.tensors import share_text
 from anabranch.errors import CommunicationError, UsageError
 from anabranch.utils.launch_info import joinable_ranks, started_ranks
 
-_WAKING_SECONDS = 120.0  # for all ranks to come to their next message, after one has failed
-_FAILING_SECONDS = 2.0  # for all ranks to fail by themselves, where none can be woken
+_WAKING_SECONDS = 120.0  # Time for all ranks to reach their next operation after one has signaled a failure.
+_FAILING_SECONDS = 2.0  # Time for all ranks to fail independently when there is no failure signal.
 
 
 def size() -> int:
-    """How many ranks MPI sees."""
+    """Return the number of ranks in `MPI.COMM_WORLD`."""
     return MPI.COMM_WORLD.Get_size()
 
 
 def join(expected: int) -> MpiCommunicator:
-    """The communicator of all ranks.
+    """Return a communicator of all MPI ranks.
 
-    Raises:
-        UsageError: MPI sees another number of ranks than mpirun or srun started, as it does when the MPI library that
-            was loaded is not the one of that mpirun.
+    Raises UsageError if MPI does not report the `expected` number of ranks. This happens when the loaded MPI library
+    does not belong to the mpirun that launched the job.
     """
-    return MpiCommunicator(_duplicate(expected))
+    return MpiCommunicator(_duplicate_world(expected))
 
 
-def _duplicate(expected: int) -> MPI.Intracomm:
-    seen = size()
-    if seen != expected and started_ranks() != 1:  # 1: the launcher does not say how many
+def _duplicate_world(expected: int) -> MPI.Intracomm:
+    actual = size()
+    if actual != expected and started_ranks() != 1:  # 1 means that the launcher does not report the number of ranks.
         library = MPI.Get_library_version().split(",")[0].strip()
         raise UsageError(
-            f"{expected} ranks were started, but {library} sees {seen}: start them with the mpirun of that library "
+            f"{expected} ranks were started, but {library} reports {actual}. Launch with that library's mpirun "
             "(or srun --mpi=pmix), or set MPI4PY_LIBMPI to the libmpi.so of your mpirun."
         )
-    comm, made = MPI.COMM_WORLD.Idup()
-    await_ranks(lambda: "" if any(made.Test() for _ in range(1000)) else "another rank")  # each test is one step of it
+    comm, request = MPI.COMM_WORLD.Idup()
+    # Each Test call advances the duplication by only one step.
+    await_ranks(lambda: "" if any(request.Test() for _ in range(1000)) else "another rank")
     return comm
 
 
 class MpiSession:
-    """See `processes.Session`. Fault tolerance goes on without the dead, for whom an alarm would wait."""
+    """MPI implementation of `anabranch.comm.processes.Session`.
+
+    With MPI fault tolerance, the session uses no failure signal, because its barriers would wait for failed ranks.
+    """
 
     def __init__(self) -> None:
-        self._spare = _duplicate(joinable_ranks())
-        self._alarm = None if ulfm_is_live() or size() == 1 else Alarm(self._spare)
-        self.comm = MpiCommunicator(self._spare.Dup(), alarm=self._alarm)
+        self._control_comm = _duplicate_world(joinable_ranks())
+        self._alarm = None if ulfm_is_live() or size() == 1 else Alarm(self._control_comm)
+        self.comm = MpiCommunicator(self._control_comm.Dup(), alarm=self._alarm)
 
     def close(self) -> None:
-        """End well."""
+        """Close the session after a successful run. Collective."""
         if self._alarm:
             self.comm.barrier()
             self._alarm.close()
-            self._spare.Free()
+            self._control_comm.Free()
 
     def fail(self, reason: str) -> str | None:
-        """Wake the others, and wait for them."""
+        """Signal this rank's failure and wait for the other ranks.
+
+        Return the first nonempty `reason` in rank order, or None if some rank does not respond.
+        """
         if self._alarm:
             self._alarm.sound()
             self._alarm.close()
-        with suppress(MPI.Exception, CommunicationError):  # somebody is dead
-            if ends_within(self._spare.Ibarrier(), _WAKING_SECONDS if self._alarm else _FAILING_SECONDS):
-                spare = MpiCommunicator(self._spare)
-                return share_text(spare, next((str(one) for one in spare.gather(reason) or () if one), ""))
+        with suppress(MPI.Exception, CommunicationError):  # Another process has exited.
+            if ends_within(self._control_comm.Ibarrier(), _WAKING_SECONDS if self._alarm else _FAILING_SECONDS):
+                control = MpiCommunicator(self._control_comm)
+                return share_text(control, next((str(text) for text in control.gather(reason) or () if text), ""))
         return None
 
 
@@ -75,19 +81,19 @@ session = MpiSession
 
 
 def speaks() -> bool:
-    """Whether this rank is to say why it fails: always, for MPI ends the others before they could."""
+    """Return whether this rank should print its error. Always true, because MPI aborts the others before they print."""
     return True
 
 
 def leave() -> None:
-    """End this process well without MPI's own end, which would wait for ranks that are dead. Does not return."""
+    """Exit with status 0 without finalizing MPI, which would wait for failed ranks. Does not return."""
     sys.stdout.flush()
     sys.stderr.flush()
     os._exit(0)
 
 
 def end_all(code: int) -> None:
-    """End every rank at once with `code`: those that wait for this one would wait for ever. Does not return."""
+    """Abort all ranks with exit status `code`, so that none waits forever for this rank. Does not return."""
     if MPI.COMM_WORLD.Get_size() > 1:
         MPI.COMM_WORLD.Abort(code)
     os._exit(code)

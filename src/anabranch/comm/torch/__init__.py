@@ -1,4 +1,4 @@
-"""Ranks over torch.distributed, with Gloo on CPUs: those of torchrun, or of `--world torch`."""
+"""Communication over torch.distributed with Gloo on CPUs, for ranks started by torchrun or `--backend torch`."""
 
 from anabranch.comm.torch.communicator import TorchCommunicator
 

@@ -1,4 +1,4 @@
-"""A world of processes that torch.distributed connects, with Gloo on CPUs."""
+"""Communicator over torch.distributed, using Gloo on CPUs."""
 
 import hashlib
 import time
@@ -24,50 +24,50 @@ from anabranch.comm.torch.messages import Group, Post, Sending
 from anabranch.errors import ReceiveTimeout, Unsupported, flag
 
 
-class OwnWindow:
-    """See `anabranch.comm.base.Window`."""
+class LocalWindow:
+    """Single-rank implementation of `anabranch.comm.base.Window`, backed by a local tensor."""
 
     def __init__(self, local: Tensor) -> None:
         self.local = local.clone()
 
     def get(self, owner: int, out: Tensor, start: int = 0) -> None:
         """Copy elements `[start : start + len(out)]` into `out`."""
-        out.view(-1).copy_(self._part("get", owner, out, start))
+        out.view(-1).copy_(self._get_slice("get", owner, out, start))
 
     def put(self, owner: int, x: Tensor, start: int = 0) -> None:
         """Overwrite the elements from `start` on with `x`."""
-        self._part("put", owner, x, start).copy_(x.view(-1))
+        self._get_slice("put", owner, x, start).copy_(x.view(-1))
 
     def accumulate(self, owner: int, x: Tensor, start: int = 0) -> None:
         """Add `x` to the elements from `start` on."""
-        self._part("accumulate", owner, x, start).add_(x.view(-1))
+        self._get_slice("accumulate", owner, x, start).add_(x.view(-1))
 
     def get_accumulate(self, owner: int, x: Tensor, out: Tensor, start: int = 0) -> None:
-        """As `accumulate`, with the elements as they were before in `out`."""
+        """Add `x` to the elements from `start` on, and copy their old values to `out`."""
         check_exchange(x, out)
-        part = self._part("get_accumulate", owner, x, start)
+        part = self._get_slice("get_accumulate", owner, x, start)
         out.view(-1).copy_(part)
         part.add_(x.view(-1))
 
     def start_get(self, owner: int, out: Tensor, start: int = 0) -> Request:
-        """As `get`, and done when this returns."""
+        """Run `get` and return a completed request."""
         self.get(owner, out, start)
         return Done()
 
     def start_accumulate(self, owner: int, x: Tensor, start: int = 0) -> Request:
-        """As `accumulate`, and done when this returns."""
+        """Run `accumulate` and return a completed request."""
         self.accumulate(owner, x, start)
         return Done()
 
     def fetch_add(self, owner: int, index: int, by: int) -> int:
-        """Add `by` to one element of an int64 window and return the value before."""
+        """Add `by` to one element of an int64 window and return its previous value."""
         check_rank(owner, 1, "the window's owner")
         check_counter(self.local, owner, index, len(self.local))
         before = int(self.local[index])
         self.local[index] = before + by
         return before
 
-    def _part(self, operation: str, owner: int, x: Tensor, start: int) -> Tensor:
+    def _get_slice(self, operation: str, owner: int, x: Tensor, start: int) -> Tensor:
         check_rank(owner, 1, "the window's owner")
         check_slice(x, start, self.local, owner, len(self.local), operation)
         return self.local[start : start + x.numel()]
@@ -76,58 +76,71 @@ class OwnWindow:
 P = ParamSpec("P")
 R = TypeVar("R")
 
-ALONE = frozenset({Feature.ANY_SOURCE, Feature.WINDOW, Feature.SHARED})
-NOT_ALONE = frozenset({Feature.ANY_SOURCE})
+SINGLE_RANK_FEATURES = frozenset({Feature.ANY_SOURCE, Feature.WINDOW, Feature.SHARED})
+MULTI_NODE_FEATURES = frozenset({Feature.ANY_SOURCE})
 
 
 @dataclass
-class _Process:
-    """What all communicators of this process share. `met` and `post` are None where it is alone.
+class _ProcessState:
+    """State shared by all communicators of this process.
 
-    `machines` has a number for the machine of every rank of the world.
+    Attributes:
+        met: Result of the rendezvous, or None for a standalone process.
+        post: Router for point-to-point messages, or None if there is only one rank.
+        machines: Machine ID of each global rank.
+        began: Monotonic time at creation.
+        stood: Seconds spent blocked in communication.
+        groups: Open Gloo groups, which are disconnected after a failure.
     """
 
     met: Rendezvous | None
     post: Post | None
     machines: tuple[int, ...] = (0,)
     began: float = field(default_factory=time.monotonic)
-    stood: float = 0.0  # seconds
+    stood: float = 0.0
     groups: WeakSet[ProcessGroup] = field(default_factory=WeakSet)
 
 
-def _translated(
+def _translate_errors(
     method: Callable[Concatenate["TorchCommunicator", P], R],
 ) -> Callable[Concatenate["TorchCommunicator", P], R]:
-    """`method`, with Gloo's exceptions turned into Anabranch's, and its time counted."""
+    """Wrap `method` to convert Gloo exceptions to Anabranch errors and to count its duration as blocked time."""
 
     @wraps(method)
-    def translated(self: "TorchCommunicator", /, *args: P.args, **kwargs: P.kwargs) -> R:
-        began, before = time.monotonic(), self._process.stood  # one operation may call another
+    def wrapper(self: "TorchCommunicator", /, *args: P.args, **kwargs: P.kwargs) -> R:
+        start_time, blocked_before = time.monotonic(), self._process.stood  # Nested operations must not count twice.
         try:
             return method(self, *args, **kwargs)
         except RuntimeError as error:
             if self._process.post is None:
                 raise
-            raise self._process.post.translate(error, self._place) from error
+            raise self._process.post.translate(error, self._membership) from error
         finally:
-            self._process.stood = before + time.monotonic() - began
+            self._process.stood = blocked_before + time.monotonic() - start_time
 
-    return translated
+    return wrapper
 
 
 class TorchCommunicator:
-    """A group of processes, as one of them sees it: see `anabranch.comm.base.Communicator`.
+    """Implementation of `anabranch.comm.base.Communicator` over torch.distributed with Gloo.
 
-    It has no windows: a parameter server is served by ranks here. After a death all end.
+    One-sided windows are unavailable with more than one rank, so a parameter server needs dedicated ranks. If one rank
+    fails, all ranks stop.
     """
 
-    def __init__(self, process: _Process, name: str, members: tuple[int, ...], rank: int) -> None:
+    def __init__(self, process: _ProcessState, name: str, members: tuple[int, ...], rank: int) -> None:
         self.rank, self.size = rank, len(members)
-        together = len({process.machines[member] for member in members}) == 1
-        self.provides = ALONE if self.size == 1 else ALONE - {Feature.WINDOW} if together else NOT_ALONE
+        on_one_machine = len({process.machines[member] for member in members}) == 1
+        self.provides = (
+            SINGLE_RANK_FEATURES
+            if self.size == 1
+            else SINGLE_RANK_FEATURES - {Feature.WINDOW}
+            if on_one_machine
+            else MULTI_NODE_FEATURES
+        )
         self._process, self._name = process, name
         self._splits = 0
-        self._place = Group(_number(name), members)
+        self._membership = Group(_hash_name(name), members)
         if self.size > 1:
             assert process.met is not None
             self._group = make_group(process.met, name, rank, self.size)
@@ -136,50 +149,60 @@ class TorchCommunicator:
 
     @classmethod
     def world(cls) -> "TorchCommunicator":
-        """All processes of the program's own group; or that torchrun, or `--world torch`, has started. Collective.
+        """Return a communicator of all ranks. Collective.
+
+        The ranks come from torch's default process group if it is initialized, and otherwise from the launcher
+        (torchrun or `--backend torch`).
 
         Raises:
-            UsageError: they do not find each other.
+            UsageError: The ranks cannot connect to each other.
         """
-        met, name = meet(), "world"
-        rank, size = met.rank, met.size
+        rendezvous, name = meet(), "world"
+        rank, size = rendezvous.rank, rendezvous.size
         if size == 1:
-            return cls(_Process(met, None), name, (0,), 0)
-        group = make_group(met, f"{name} messages", rank, size)
+            return cls(_ProcessState(rendezvous, None), name, (0,), 0)
+        group = make_group(rendezvous, f"{name} messages", rank, size)
         machines = torch.empty(size, dtype=torch.int64)
-        group._allgather_base(machines, torch.tensor([_number(machine())])).wait()
-        process = _Process(met, Post(group), tuple(machines.tolist()))
+        group._allgather_base(machines, torch.tensor([_hash_name(machine())])).wait()
+        process = _ProcessState(rendezvous, Post(group), tuple(machines.tolist()))
         return cls(process, name, tuple(range(size)), rank)
 
     @classmethod
     def single(cls) -> "TorchCommunicator":
-        """A world of this process only."""
-        return cls(_Process(None, None), "world", (0,), 0)
+        """Return a standalone communicator that contains only this process."""
+        return cls(_ProcessState(None, None), "world", (0,), 0)
 
     def close(self) -> None:
-        """End well, with all relatives. Collective."""
+        """Close this communicator and all that share its connections, after a successful run. Collective."""
         self.barrier()
         if self._process.post:
             self._process.post.close()
 
     def fail(self, reason: str) -> str:
-        """End with all relatives, as `anabranch.comm.processes.Session` does."""
-        found = self._process.post.fail(reason) if self._process.post else reason
+        """Notify the other ranks of a failure and disconnect. Return `reason`, or another rank's if it is empty."""
+        first_reason = self._process.post.fail(reason) if self._process.post else reason
         for group in self._process.groups:
             disconnect(group)
-        return found
+        return first_reason
 
     def clock(self) -> float:
-        """Wall-clock seconds since the first communicator of this family was made."""
+        """Return the wall-clock seconds since the root communicator, from which this one derives, was created."""
         return time.monotonic() - self._process.began
 
-    def spent(self) -> Spent:
-        """Wall-clock seconds. Waiting is the time within operations, transfers and additions included."""
+    def time_spent(self) -> Spent:
+        """Return the wall-clock seconds spent computing and waiting.
+
+        All time inside communication operations counts as waiting, including transfers and reductions.
+        """
         return Spent(self.clock() - self._process.stood, self._process.stood)
 
-    @_translated
+    def spent(self) -> Spent:  # deprecated
+        """Call `time_spent`, of which this is a deprecated alias."""
+        return self.time_spent()
+
+    @_translate_errors
     def allreduce(self, x: Tensor, op: Op = "sum") -> None:
-        """Reduce `x` over all ranks, in rank order, in place."""
+        """Reduce `x` in place over all ranks, in rank order."""
         checks.check_reduction(x, op)
         checks.check_memory(x)
         if self.size == 1:
@@ -187,7 +210,7 @@ class TorchCommunicator:
         elif x.numel():
             (self._shared if self._shared.takes(x) else self._reducer).allreduce(x.view(-1), op)
 
-    @_translated
+    @_translate_errors
     def allgather(self, x: Tensor, out: Tensor) -> None:
         """Concatenate every rank's `x` [n] in rank order into `out` [size * n]."""
         checks.check_allgather(x, out, self.size)
@@ -200,85 +223,85 @@ class TorchCommunicator:
         else:
             self._group._allgather_base(as_bytes(out), as_bytes(x)).wait()
 
-    @_translated
+    @_translate_errors
     def broadcast(self, x: Tensor, root: int) -> None:
-        """Overwrite `x` on every rank with `root`'s."""
+        """Overwrite `x` on every rank with the value from rank `root`."""
         checks.check_tensor(x, "broadcast")
         checks.check_rank(root, self.size, "broadcast's root")
         checks.check_memory(x)
         if self.size > 1:
             self._group.broadcast(as_bytes(x), root).wait()
 
-    @_translated
+    @_translate_errors
     def barrier(self) -> None:
-        """Wait until all ranks have come here."""
+        """Block until all ranks have entered the barrier."""
         if self.size > 1:
             self._group.barrier().wait()
 
-    @_translated
+    @_translate_errors
     def gather(self, record: Json, root: int = 0) -> list[Json] | None:
-        """Every rank's `record`, in rank order, at `root`; None elsewhere. It travels as JSON, not as a pickle."""
+        """Return every rank's `record` in rank order on rank `root`, and None elsewhere. Records are sent as JSON."""
         checks.check_rank(root, self.size, "gather's root")
         data = records.encode(record)
         if self.size == 1:
             return [records.decode(data)]
         sizes = torch.empty(self.size, dtype=torch.int64)
         self._group._allgather_base(sizes, torch.tensor([len(data)])).wait()
-        coming = sizes.tolist() if self.rank == root else [0] * self.size
-        going = [len(data) if rank == root else 0 for rank in range(self.size)]
-        everything = torch.empty(sum(coming), dtype=torch.uint8)
-        mine = torch.frombuffer(bytearray(data), dtype=torch.uint8)
-        self._group.alltoall_base(everything, mine, coming, going).wait()
+        recv_sizes = sizes.tolist() if self.rank == root else [0] * self.size
+        send_sizes = [len(data) if rank == root else 0 for rank in range(self.size)]
+        gathered = torch.empty(sum(recv_sizes), dtype=torch.uint8)
+        payload = torch.frombuffer(bytearray(data), dtype=torch.uint8)
+        self._group.alltoall_base(gathered, payload, recv_sizes, send_sizes).wait()
         if self.rank != root:
             return None
-        return [records.decode(part.numpy().tobytes()) for part in torch.split(everything, coming)]
+        return [records.decode(part.numpy().tobytes()) for part in torch.split(gathered, recv_sizes)]
 
-    @_translated
+    @_translate_errors
     def send(self, x: Tensor, to: int, tag: int = 0) -> None:
-        """Send `x`. Returns when the receiver has taken it."""
+        """Send `x` to rank `to` and block until it has been received."""
         for work in self._send(x, to, tag):
             work.wait()
 
-    @_translated
+    @_translate_errors
     def recv(self, out: Tensor, source: int | None = None, tag: int = 0, timeout: float | None = None) -> int:
-        """Receive into `out` from `source` (None: whoever comes first) and return the source."""
+        """Receive a message into `out` and return the sender's rank. `source=None` accepts any sender."""
         checks.check_recv(out, self.rank, self.size, source, tag, timeout)
         checks.check_memory(out)
         if self._process.post is None:
-            time.sleep(timeout or 0.0)  # for a message that nobody can send
+            time.sleep(timeout or 0.0)  # There is no other rank, so no message can arrive.
             raise checks.timed_out(source, tag, timeout)
-        members = self._place.members
+        members = self._membership.members
         sources = members if source is None else (members[source],)
-        receipt = self._process.post.expect(out, sources, self._place, tag)
+        request = self._process.post.expect(out, sources, self._membership, tag)
         try:
-            receipt.wait(timeout)
+            request.wait(timeout)
         except ReceiveTimeout:
             raise checks.timed_out(source, tag, timeout) from None
-        assert receipt.header is not None
-        return members.index(receipt.header.source)
+        assert request.header is not None
+        return members.index(request.header.source)
 
-    @_translated
+    @_translate_errors
     def isend(self, x: Tensor, to: int, tag: int = 0) -> Request:
-        """As `send`, which goes on while this rank computes. Write `x` again only when it is done."""
+        """Start a non-blocking send of `x` to rank `to`. Do not modify `x` until the request completes."""
         works = self._send(x, to, tag)
         assert self._process.post is not None
-        return Sending(self._process.post, works, self._place)
+        return Sending(self._process.post, works, self._membership)
 
-    @_translated
+    @_translate_errors
     def irecv(self, out: Tensor, source: int, tag: int = 0) -> Request:
-        """As `recv` from `source`, which goes on while this rank computes."""
+        """Start a non-blocking receive from rank `source` into `out`."""
         checks.check_recv(out, self.rank, self.size, source, tag, None)
         checks.check_memory(out)
         assert self._process.post is not None
-        return self._process.post.expect(out, (self._place.members[source],), self._place, tag)
+        return self._process.post.expect(out, (self._membership.members[source],), self._membership, tag)
 
     @contextmanager
     def shared(self, local: Tensor) -> Iterator[Tensor]:
-        """Memory [n] that all ranks read and write as their own. Collective to open and to close.
+        """Open a tensor [n] in memory that all ranks share. Opening and closing are collective.
 
         Raises:
-            Unsupported: the ranks lie on several machines.
-            CommunicationError: the ranks' `local` differ in size or dtype, or there is no room.
+            Unsupported: The ranks are on more than one machine.
+            CommunicationError: `local` differs in size or dtype between ranks, or there is too little shared memory.
         """
         checks.check_shared(local)
         if Feature.SHARED not in self.provides:
@@ -289,65 +312,71 @@ class TorchCommunicator:
 
     @contextmanager
     def window(self, local: Tensor) -> Iterator[Window]:
-        """Open a window that starts with the contents of `local` [n], on this rank alone.
+        """Open a one-sided window initialized with `local` [n]. Only a single rank is supported.
 
         Raises:
-            Unsupported: there are several ranks.
+            Unsupported: The communicator has more than one rank.
         """
         checks.check_window(local)
         if self.size > 1:
             raise Unsupported(
-                f"torch.distributed has no windows: use a strategy that sends messages, with {flag('server')} ranks:1, "
-                f"or the world that has them: {flag('world')} mpi."
+                f"torch.distributed does not support one-sided windows. Use a dedicated server with {flag('server')} "
+                f"ranks:1, or use {flag('world')} mpi."
             )
-        yield OwnWindow(local)
+        yield LocalWindow(local)
 
-    @_translated
+    @_translate_errors
     def split(self, color: int | None, key: int = 0) -> "TorchCommunicator | None":
-        """Part the ranks by `color`, ordered by (`key`, rank). A rank that gives None gets None."""
+        """Split the ranks into one communicator per `color`, ordered by (`key`, rank). Return None for color None."""
         checks.check_color(color)
         self._splits += 1
-        everyone = torch.empty(self.size, 2, dtype=torch.int64)
-        self._allgather(torch.tensor([-1 if color is None else color, key]), everyone.view(-1))
+        colors_and_keys = torch.empty(self.size, 2, dtype=torch.int64)
+        self._allgather(torch.tensor([-1 if color is None else color, key]), colors_and_keys.view(-1))
         if color is None:
             return None
-        part = sorted((key, rank) for rank, (other, key) in enumerate(everyone.tolist()) if other == color)
-        ranks = [rank for _, rank in part]
-        members = tuple(self._place.members[rank] for rank in ranks)
+        ordered = sorted((key, rank) for rank, (other, key) in enumerate(colors_and_keys.tolist()) if other == color)
+        ranks = [rank for _, rank in ordered]
+        members = tuple(self._membership.members[rank] for rank in ranks)
         name = f"{self._name}/{self._splits}.{color}"
         return TorchCommunicator(self._process, name, members, ranks.index(self.rank))
 
-    def of_node(self) -> "TorchCommunicator":
-        """The ranks of this machine: see `anabranch.comm.base`."""
-        machines = [self._process.machines[member] for member in self._place.members]
-        part = self.split(machines.index(machines[self.rank]))
-        assert part is not None
-        return part
+    def split_by_node(self) -> "TorchCommunicator":
+        """Return a communicator of the ranks on this machine. Collective."""
+        machines = [self._process.machines[member] for member in self._membership.members]
+        node_comm = self.split(machines.index(machines[self.rank]))
+        assert node_comm is not None
+        return node_comm
+
+    def of_node(self) -> "TorchCommunicator":  # deprecated
+        """Call `split_by_node`, of which this is a deprecated alias."""
+        return self.split_by_node()
 
     def alone(self) -> "TorchCommunicator":
-        """A communicator of this rank only. Not collective."""
-        return TorchCommunicator(self._process, f"{self._name}/alone", (self._place.members[self.rank],), 0)
+        """Return a communicator that contains only this rank. Not collective."""
+        return TorchCommunicator(self._process, f"{self._name}/alone", (self._membership.members[self.rank],), 0)
 
     def failed(self) -> frozenset[int]:
-        """The first that died, for its death ends all."""
+        """Return a set with the first rank that failed, if any. Later failures are a consequence of the first."""
         post = self._process.post
-        return frozenset() if post is None else self._place.lost(post.first_dead()).ranks
+        return frozenset() if post is None else self._membership.lost(post.first_dead()).ranks
 
     def shrink(self) -> "TorchCommunicator":
-        """Refused.
+        """Raise an error, because torch.distributed cannot continue after a rank failure.
 
         Raises:
-            Unsupported: always.
+            Unsupported: Always.
         """
-        raise Unsupported("torch.distributed does not survive a death: launch on MPI with  mpirun --with-ft ulfm")
+        raise Unsupported(
+            "torch.distributed cannot continue after a rank failure. Use MPI and launch with `mpirun --with-ft ulfm`."
+        )
 
     def _send(self, x: Tensor, to: int, tag: int) -> list[Work]:
         checks.check_send(x, self.rank, self.size, to, tag)
         checks.check_memory(x)
         assert self._process.post is not None
-        return self._process.post.start_sending(x, self._place.members[to], self._place, tag)
+        return self._process.post.start_sending(x, self._membership.members[to], self._membership, tag)
 
 
-def _number(name: str) -> int:
-    """For a communicator, or a machine, that has this name."""
+def _hash_name(name: str) -> int:
+    """Hash the name of a communicator or machine to a signed 64-bit ID."""
     return int.from_bytes(hashlib.sha256(name.encode()).digest()[:8], "big", signed=True)

@@ -27,22 +27,19 @@ from anabranch.comm.reduce import BinaryOp, OrderedReducer, divide
 from anabranch.errors import UsageError
 from anabranch.utils.launch_info import STORE, group_ranks, on_one_machine, torch_ranks
 
-# How processes find each other: a store that all reach, a roll call there, and the address at which each listens.
-
-
 LOOPBACK = "127.0.0.1"
-_NAMED = 8  # absent ranks in a sentence
+_MAX_LISTED_RANKS = 8  # Maximum number of missing ranks listed in a message.
 
 
 @dataclass(frozen=True)
 class Rendezvous:
-    """Of all processes, as one of them sees it.
+    """Connection details of this process after all ranks have found each other.
 
     Attributes:
-        store: in which no earlier rendezvous has left a key.
-        rank: of this process.
-        size: how many there are.
-        address: at which the others reach this one; empty where only its host's name is known.
+        store: Key-value store shared by all ranks, with no keys from an earlier rendezvous.
+        rank: Global rank of this process.
+        size: Number of ranks.
+        address: IP address at which other ranks reach this one. Empty if only the host name is known.
     """
 
     store: Store
@@ -52,152 +49,166 @@ class Rendezvous:
 
 
 def meet() -> Rendezvous:
-    """Wait for all processes. Collective.
+    """Wait until all ranks have registered in the shared store, and return the connection details. Collective.
 
-    The store may outlive them, as torchrun's does over a restart. So each writes a new random word, and confirms the
-    list of all words that it reads: one that all have confirmed has no word of the dead.
+    The store may outlive the processes, as torchrun's does across restarts. Each rank therefore writes a fresh random
+    token and confirms the list of tokens that it reads. A list that all ranks confirm contains no stale token.
     """
     store, rank, size = find_store()
-    address = "" if torch_ranks() and on_one_machine() else _own_address(store)
+    address = "" if torch_ranks() and on_one_machine() else _find_local_address(store)
     store.set(f"here {rank}", json.dumps([secrets.token_hex(8), platform.node(), address]))
-    roll: list[bytes] = []
+    entries: list[bytes] = []
 
-    def name() -> str:
-        return hashlib.sha256(b"".join(roll)).hexdigest()
+    def hash_entries() -> str:
+        return hashlib.sha256(b"".join(entries)).hexdigest()
 
-    def absent() -> str:
-        keys = [f"here {one}" for one in range(size)]
+    def describe_missing() -> str:
+        keys = [f"here {peer}" for peer in range(size)]
         if store.check(keys):
-            roll[:] = store.multi_get(keys)
-            keys = [f"{name()} {one}" for one in range(size)]
+            entries[:] = store.multi_get(keys)
+            keys = [f"{hash_entries()} {peer}" for peer in range(size)]
             store.set(keys[rank], "confirmed")
             if store.check(keys):
                 return ""
-        return "rank " + ", ".join([str(one) for one, key in enumerate(keys) if not store.check([key])][:_NAMED])
+        return "rank " + ", ".join(
+            [str(peer) for peer, key in enumerate(keys) if not store.check([key])][:_MAX_LISTED_RANKS]
+        )
 
     try:
-        await_ranks(absent)
-    except RuntimeError as error:  # whoever keeps the store has ended
-        raise _not_found(error) from error
-    _, hosts, addresses = zip(*map(json.loads, roll), strict=True)
-    together = len(set(hosts)) == len(set(addresses)) == 1
-    return Rendezvous(PrefixStore(name(), store), rank, size, LOOPBACK if together else address or _towards(addresses))
+        await_ranks(describe_missing)
+    except RuntimeError as error:  # The process that hosts the store has exited.
+        raise _make_rendezvous_error(error) from error
+    _, hosts, addresses = zip(*map(json.loads, entries), strict=True)
+    on_same_host = len(set(hosts)) == len(set(addresses)) == 1
+    return Rendezvous(
+        PrefixStore(hash_entries(), store),
+        rank,
+        size,
+        LOOPBACK if on_same_host else address or _find_route_address(addresses),
+    )
 
 
 def find_store() -> tuple[Store, int, int]:
-    """That of the program's own process group, or else of the launcher; this process's rank, and how many there are."""
+    """Return (store, rank, world size) from torch's default process group if initialized, or else from the launcher."""
     if size := group_ranks():
         return PrefixStore("anabranch", dist.distributed_c10d._get_default_store()), dist.get_rank(), size
-    return _launchers_store()
+    return _open_launcher_store()
 
 
-@cache  # rank 0 may be its server
-def _launchers_store() -> tuple[Store, int, int]:
+@cache  # Rank 0 may host the store, so it must stay alive.
+def _open_launcher_store() -> tuple[Store, int, int]:
     if path := os.environ.get(STORE):
         return FileStore(path, -1), int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
     try:
         return cast(tuple[Store, int, int], next(rendezvous("env://")))
     except (RuntimeError, ValueError) as error:
-        raise _not_found(error) from error
+        raise _make_rendezvous_error(error) from error
 
 
-def _not_found(error: Exception) -> UsageError:
+def _make_rendezvous_error(error: Exception) -> UsageError:
     return UsageError(
-        f"the ranks do not find each other ({str(error).splitlines()[0]}): see that all make the same call, and that "
-        "MASTER_ADDR and MASTER_PORT name a machine and a port that all can reach."
+        f"The ranks cannot find each other ({str(error).splitlines()[0]}). Check that all ranks make the same call, "
+        "and that all can reach MASTER_ADDR and MASTER_PORT."
     )
 
 
-def _own_address(store: Store) -> str:
-    """That of this host's name, which Debian makes 127.0.1.1; or else the one from which the store is reached."""
+def _find_local_address(store: Store) -> str:
+    """Return this machine's IP address, found from its host name or else from the route to the store.
+
+    The fallback is needed on Debian, where the host name resolves to 127.0.1.1.
+    """
     while isinstance(store, PrefixStore):
         store = store.underlying_store
-    return _towards([platform.node(), getattr(store, "host", ""), os.environ.get("MASTER_ADDR", "")])
+    return _find_route_address([platform.node(), getattr(store, "host", ""), os.environ.get("MASTER_ADDR", "")])
 
 
-def _towards(hosts: Sequence[str]) -> str:
-    """This machine's address on the way to the first of `hosts` that is not reached by loopback; else nothing."""
+def _find_route_address(hosts: Sequence[str]) -> str:
+    """Return the local IP address that routes to the first non-loopback host in `hosts`, or an empty string."""
     for host in filter(None, hosts):
         with suppress(OSError):
-            family, kind, _, _, place = socket.getaddrinfo(host, 1, type=socket.SOCK_DGRAM)[0]
+            family, kind, _, _, sockaddr = socket.getaddrinfo(host, 1, type=socket.SOCK_DGRAM)[0]
             with socket.socket(family, kind) as probe:
-                probe.connect(place)  # looks up the route, and sends nothing
-                if not ((own := ip_address(probe.getsockname()[0])).is_loopback or own.is_link_local):
-                    return str(own)
+                probe.connect(sockaddr)  # This looks up the route and sends nothing.
+                if not ((address := ip_address(probe.getsockname()[0])).is_loopback or address.is_link_local):
+                    return str(address)
     return ""
 
 
 INTERFACES = "GLOO_SOCKET_IFNAME"
 _UNUSED_TAG = 2**31 - 1
-PATIENCE = timedelta(days=365)  # a rank may compute for long; one that dies closes its connections, which all notice
+# Effectively no timeout: a rank may compute for a long time, and a failed rank is detected by its closed connections.
+PATIENCE = timedelta(days=365)
 
 
 class ProcessGroup(Protocol):
-    """What is used of a back end of torch's; its own annotations leave it out. Tensors of bytes are good for all."""
+    """Type stub for the Gloo methods that torch's annotations omit. Byte tensors work for all transfers."""
 
     def rank(self) -> int:
-        """This process's, in the group."""
+        """Return the rank of this process in the group."""
 
     def size(self) -> int:
-        """How many processes the group has."""
+        """Return the number of ranks in the group."""
 
     def barrier(self) -> Work:
-        """Wait for all."""
+        """Start a barrier over all ranks of the group."""
 
     def broadcast(self, x: Tensor, root: int) -> Work:
-        """Overwrite `x` with `root`'s."""
+        """Overwrite `x` with the value from rank `root`."""
 
     def allreduce(self, tensors: Sequence[Tensor]) -> Work:
-        """Add the one tensor over all ranks, in an order of Gloo's."""
+        """Sum the single tensor in `tensors` over all ranks, in an order that Gloo chooses."""
 
     def send(self, tensors: Sequence[Tensor], to: int, tag: int) -> Work:
-        """Send the one tensor."""
+        """Send the single tensor in `tensors` to rank `to`."""
 
     def recv(self, tensors: Sequence[Tensor], source: int, tag: int) -> Work:
-        """Receive into the one tensor, which must have the size of what comes."""
+        """Receive into the single tensor in `tensors`, which must have the size of the message."""
 
     def _allgather_base(self, out: Tensor, x: Tensor) -> Work:
         """Concatenate all ranks' `x` into `out`."""
 
-    def alltoall_base(self, out: Tensor, x: Tensor, coming: Sequence[int], going: Sequence[int]) -> Work:
-        """Send each rank its part of `x`; their parts come into `out`. The last two say how long the parts are."""
+    def alltoall_base(self, out: Tensor, x: Tensor, recv_sizes: Sequence[int], send_sizes: Sequence[int]) -> Work:
+        """Send one chunk of `x` to each rank and receive one from each into `out`, with the specified chunk sizes."""
 
 
 def make_group(met: Rendezvous, name: str, rank: int, size: int) -> ProcessGroup:
-    """The group `name`, in which this process is `rank` of `size`. Collective among them."""
+    """Create the Gloo process group `name`, with this process as `rank` of `size`. Collective among its members."""
     gloo: Any = ProcessGroupGloo
-    options, named = gloo._Options(), os.environ.get(INTERFACES, "")
+    options, interfaces = gloo._Options(), os.environ.get(INTERFACES, "")
     options._timeout = PATIENCE
     try:
-        options._devices = [gloo.create_device(interface=one) for one in named.split(",") if one] or [
-            gloo.create_device(hostname=met.address) if met.address else gloo.create_default_device()
-        ]
+        options._devices = [
+            gloo.create_device(interface=interface) for interface in interfaces.split(",") if interface
+        ] or [gloo.create_device(hostname=met.address) if met.address else gloo.create_default_device()]
         return cast(ProcessGroup, gloo(PrefixStore(name, met.store), rank, size, options))
     except RuntimeError as error:
-        reason = re.sub(r"\[[^]]*:\d+\] ", "", str(error).splitlines()[0])  # without places in Gloo's source
+        reason = re.sub(r"\[[^]]*:\d+\] ", "", str(error).splitlines()[0])  # Strip Gloo's source locations.
         raise UsageError(
-            f"the ranks cannot connect by {named or met.address or 'the names of their hosts'} ({reason}): set "
+            f"The ranks cannot connect through {interfaces or met.address or 'their host names'} ({reason}). Set "
             f"{INTERFACES} to a network interface that all machines share."
         ) from error
 
 
 def disconnect(group: ProcessGroup) -> None:
-    """Close its connections, which wakes all who wait in it. Gloo does that only when a message is overdue."""
-    for device in range(len(os.environ.get(INTERFACES, "").split(","))):  # tags take the devices in turn
+    """Close the connections of `group`, which wakes all ranks that are blocked in it.
+
+    Gloo closes a connection only after a timeout, so this posts receives that time out immediately.
+    """
+    for device in range(len(os.environ.get(INTERFACES, "").split(","))):  # Gloo maps tags to devices round-robin.
         for peer in set(range(group.size())) - {group.rank()}:
             with suppress(RuntimeError):
                 group.recv([torch.empty(1)], peer, _UNUSED_TAG - device).wait(timedelta(milliseconds=1))
 
 
 def as_bytes(x: Tensor) -> Tensor:
-    """The memory of the contiguous `x`, of whatever dtype, as Gloo can move it."""
+    """Return a flat byte view of the contiguous tensor `x`, so that Gloo can transfer any dtype."""
     return x.view(-1).view(torch.uint8)
 
 
 class GlooReducer(OrderedReducer):
-    """Allreduce over one process group. Gloo's own adds along a ring, so its rounding depends on the tensor length."""
+    """Rank-ordered allreduce over a Gloo group. Gloo's ring allreduce rounds differently for each tensor length."""
 
-    _NATIVE_DTYPES = frozenset({torch.float32, torch.float64, torch.int32, torch.int64})  # Gloo adds them as torch does
+    _NATIVE_DTYPES = frozenset({torch.float32, torch.float64, torch.int32, torch.int64})  # Gloo's sums match torch's.
 
     def __init__(self, group: ProcessGroup) -> None:
         super().__init__(group.rank(), group.size())
@@ -206,7 +217,7 @@ class GlooReducer(OrderedReducer):
     def _try_native_allreduce(self, x: Tensor, op: Op | BinaryOp) -> bool:
         if self._size != 2 or op not in ("sum", "mean") or x.dtype not in self._NATIVE_DTYPES:
             return False
-        self._group.allreduce([x]).wait()  # a + b = b + a
+        self._group.allreduce([x]).wait()  # With two ranks, the order of addition does not matter.
         if op == "mean":
             divide(x, self._size)
         return True

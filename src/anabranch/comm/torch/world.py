@@ -1,4 +1,4 @@
-"""This process among the ranks that torchrun, or `--world torch`, started: joining them, and ending with them."""
+"""Startup and shutdown of the torch.distributed backend, for ranks started by torchrun or `--backend torch`."""
 
 import os
 import sys
@@ -11,18 +11,18 @@ from anabranch.utils.launch_info import group_ranks, torch_ranks
 
 
 def join(expected: int) -> TorchCommunicator:
-    """The communicator of all ranks; the same one at each call."""
+    """Return the cached communicator of all ranks, after checking that there are `expected` ranks."""
     started = group_ranks() or torch_ranks() or 1
     if started != expected:
         raise UsageError(
-            f"{expected} ranks are needed, but there is {started}: start them by  torchrun --nproc-per-node {expected}"
-            f"  or give {flag('workers')} to  anabranch train."
+            f"Expected {expected} ranks, but found {started}. Launch with `torchrun --nproc-per-node {expected}`, "
+            f"or pass {flag('workers')} to `anabranch train`."
         )
-    return _joined()
+    return _get_world_communicator()
 
 
 class TorchSession:
-    """See `anabranch.comm.processes.Session`. Its connections are its own: the program's group is left as it is."""
+    """Gloo implementation of `anabranch.comm.processes.Session`. It leaves torch's default process group untouched."""
 
     def __init__(self) -> None:
         self.comm = TorchCommunicator.world() if group_ranks() or torch_ranks() else TorchCommunicator.single()
@@ -33,25 +33,25 @@ session = TorchSession
 
 
 def speaks() -> bool:
-    """Whether this rank is the first to fail: the others fail because it did, and have nothing to say."""
+    """Return whether this rank should print its error. Only the first rank to fail does, as it caused the others to."""
     try:
         return find_store()[0].add(f"failures {os.environ.get('TORCHELASTIC_RESTART_COUNT')}", 1) == 1
-    except (UsageError, RuntimeError):  # whoever keeps the store is gone
+    except (UsageError, RuntimeError):  # The process that hosts the store has exited.
         return True
 
 
 def leave() -> None:
-    """End this process well, without waiting for others. Does not return."""
+    """Exit with status 0 without waiting for other ranks. Does not return."""
     end_all(0)
 
 
 def end_all(code: int) -> None:
-    """End this process at once with `code`, at which its launcher ends the others. Does not return."""
+    """Exit immediately with status `code`. After a failure, the launcher stops the other ranks. Does not return."""
     sys.stdout.flush()
     sys.stderr.flush()
     os._exit(code)
 
 
 @cache
-def _joined() -> TorchCommunicator:
+def _get_world_communicator() -> TorchCommunicator:
     return TorchCommunicator.world() if group_ranks() or torch_ranks() else TorchCommunicator.single()

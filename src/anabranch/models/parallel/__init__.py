@@ -1,1 +1,1 @@
-"""One network over several ranks: how its layers are cut, and what crosses the cuts."""
+"""Model parallelism: partitioning a network over several ranks, and exchanging activations between them."""

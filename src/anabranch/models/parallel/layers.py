@@ -1,7 +1,7 @@
-"""How a layer is computed in parts, each on a rank of its own.
+"""Sharding of individual layers for tensor parallelism.
 
-`Divisible` is the protocol for a layer of a user's own, after DistBelief (Dean et al. 2012, section 3), whose users say
-what the nodes of a layer compute, and what goes up and down. The layers of torch and ours are here.
+Custom layers implement the `Divisible` protocol. It follows DistBelief (Dean et al. 2012, section 3), where users
+define a layer's computation and its forward and backward messages. This module also shards torch and built-in layers.
 """
 
 import copy
@@ -16,71 +16,73 @@ from anabranch.models.convolutional.modules import Contrast, LocallyConnected, S
 from anabranch.models.parallel.layout import ROWS, UNITS, Interval, Shape, is_picture
 
 Pieces = Mapping[str, tuple[int, int, int]]
-"""Of each parameter that is cut: the dimension, and from where to where."""
+"""Mapping from the name of each sharded parameter to its slice (dimension, start, stop)."""
 
 ON_EACH_VALUE = (
     *(nn.ReLU, nn.Sigmoid, nn.Tanh, nn.Identity, nn.GELU, nn.LeakyReLU, nn.ELU, nn.SELU, nn.SiLU, nn.Softplus),
     *(nn.Hardtanh, nn.ReLU6, nn.LogSigmoid, nn.Softsign, nn.Dropout, ScaledTanh, Contrast),
 )
 _POOLING = (nn.MaxPool2d, nn.AvgPool2d)
-_ON_EACH_MAP = (*_POOLING, nn.AdaptiveMaxPool2d, nn.AdaptiveAvgPool2d)
+_CHANNELWISE = (*_POOLING, nn.AdaptiveMaxPool2d, nn.AdaptiveAvgPool2d)
 
 
 @runtime_checkable
 class Divisible(Protocol):
-    """A layer that can be computed in parts."""
+    """Protocol for a layer that supports tensor parallelism, where each rank computes a slice of the outputs."""
 
     @property
     def cut_axis(self) -> int:
-        """That of its outputs [batch, …] along which it is cut: 1 for units, 2 for the rows of a picture."""
+        """Axis of the outputs [batch, …] that is sharded: 1 for units or channels, 2 for image rows."""
         ...
 
     def needs(self, start: int, stop: int) -> Interval | None:
-        """Which interval of the inputs, along the same axis, the outputs from `start` to `stop` need; None: all."""
+        """Return the input range along `cut_axis` that outputs `start:stop` depend on, or None for all inputs."""
         ...
 
     def pieces(self, start: int, stop: int) -> Pieces:
-        """What these outputs need of each parameter that is cut. All others are on every rank, and learn together."""
+        """Return the slice (dimension, start, stop) of each sharded parameter that outputs `start:stop` use.
+
+        The keys are parameter names. Unlisted parameters are replicated on all ranks, and their gradients are summed.
+        """
         ...
 
     def part(self, start: int, stop: int) -> nn.Module:
-        """What computes these outputs from what they need. Its parameters have the layer's names, and are replaced."""
+        """Return a module that computes outputs `start:stop` from the input range that `needs` returns.
+
+        Its parameters must have the same names as the layer's. The caller replaces them with this rank's shards.
+        """
         ...
 
 
 @dataclass(frozen=True)
-class _Part:
-    """A `module` that computes some of its units, which lie along `cut_axis`, where it has their parameters."""
+class _UnitSharding:
+    """Adapter that shards a linear or convolutional layer by output units or channels, with their weights."""
 
     module: nn.Module
     cut_axis: int = UNITS
 
     def needs(self, _start: int, _stop: int) -> Interval | None:
-        """All."""
         return None
 
     def pieces(self, start: int, stop: int) -> Pieces:
-        """The units' own."""
         return dict.fromkeys(("weight", "bias"), (0, start, stop))
 
     def part(self, _start: int, _stop: int) -> nn.Module:
-        """The same, for its parameters say how many units there are."""
+        """Return a shallow copy of the layer. The shapes of its parameters determine the number of output units."""
         return copy.copy(self.module)
 
 
 @dataclass(frozen=True)
-class _Maps:
-    """A `module` without weights that computes each map of a picture by itself."""
+class _ChannelSharding:
+    """Adapter that shards a parameter-free layer, such as pooling, that processes each channel independently."""
 
     module: nn.Module
     cut_axis: int = UNITS
 
     def needs(self, start: int, stop: int) -> Interval:
-        """The same ones."""
         return start, stop
 
     def pieces(self, _start: int, _stop: int) -> Pieces:
-        """None."""
         return {}
 
     def part(self, _start: int, _stop: int) -> nn.Module:
@@ -88,16 +90,16 @@ class _Maps:
 
 
 @dataclass(frozen=True)
-class _Window:
-    """Windows over the rows of a picture `height` pixels high: of filters, or of pooling.
+class _RowSharding:
+    """Adapter that shards a sliding-window layer, such as convolution or pooling, by image rows.
 
     Attributes:
-        module: which computes them.
-        height: of its inputs.
-        size: of a window.
-        stride: between two.
-        padding: zeros above and below.
-        columns: places in a row, where each has weights of its own; else 0.
+        module: Unsharded layer.
+        height: Number of input rows.
+        size: Number of input rows that one window spans.
+        stride: Vertical stride between windows.
+        padding: Number of zero rows above and below the image.
+        columns: Number of output columns of a locally connected layer, or 0 if all positions share their weights.
     """
 
     module: nn.Module
@@ -109,113 +111,120 @@ class _Window:
     cut_axis: int = ROWS
 
     def needs(self, start: int, stop: int) -> Interval:
-        """From the first row of the first window to the last of the last, as far as there are any."""
-        first, last = self._rows(start, stop)
+        """Return the input rows that output rows `start:stop` read, clipped to the image."""
+        first, last = self._compute_input_rows(start, stop)
         return min(max(0, first), self.height), max(0, min(self.height, last))
 
     def pieces(self, start: int, stop: int) -> Pieces:
-        """Those of the places; filters are on every rank."""
+        """Return the parameter slices of a locally connected layer. Convolution filters are replicated instead."""
         if not self.columns:
             return {}
         return {"weight": (0, start * self.columns, stop * self.columns), "bias": (1, start, stop)}
 
     def part(self, start: int, stop: int) -> nn.Module:
-        """The same without zeros above and below, but for those that these windows see."""
+        """Return a copy of the layer that pads vertically only where output rows `start:stop` reach past the image."""
         module = copy.copy(self.module)
         if isinstance(module, LocallyConnected):
             module.shape = module.shape[0], stop - start, module.shape[2]
         if not self.padding:
             return module
-        first, last = self._rows(start, stop)
+        first, last = self._compute_input_rows(start, stop)
         above, below = max(0, min(0, last) - first), max(0, last - max(self.height, first))
         columns = module.padding[1] if isinstance(module.padding, tuple) else self.padding
-        module.padding = (0, columns)  # type: ignore[assignment] # no parameter
+        module.padding = (0, columns)  # type: ignore[assignment] # This attribute is not a tensor.
         return _Padded(module, above, below)
 
-    def _rows(self, start: int, stop: int) -> Interval:
-        """What these windows see, padding included: it begins above the picture, and ends below it."""
+    def _compute_input_rows(self, start: int, stop: int) -> Interval:
+        """Return the input rows that output rows `start:stop` read, including padding rows outside the image."""
         return start * self.stride - self.padding, (stop - 1) * self.stride - self.padding + self.size
 
 
 class _Padded(nn.Module):
-    """`module` behind some rows of zeros."""
+    """Wrapper that adds zero rows above and below its input [batch, channels, height, width] before `module`."""
 
     def __init__(self, module: nn.Module, above: int, below: int) -> None:
         super().__init__()
         self.module, self.rows = module, (0, 0, above, below)
 
     def forward(self, x: Tensor) -> Tensor:
-        """From [batch, channels, height, width]."""
-        found: Tensor = self.module(nn.functional.pad(x, self.rows))
-        return found
+        outputs: Tensor = self.module(nn.functional.pad(x, self.rows))
+        return outputs
 
 
 def by_units(module: nn.Module, inputs: Shape) -> Divisible | None:
-    """`module` cut by units, by filters or by maps, where an example has the shape `inputs`; None if it cannot be."""
+    """Return a `Divisible` that shards `module` by units or channels, or None if that is unsupported.
+
+    `inputs` is the input shape of one example.
+    """
     if isinstance(module, Divisible):
         return module if module.cut_axis == UNITS else None
     if type(module) is nn.Linear:
-        return _Part(module, len(inputs))
+        return _UnitSharding(module, len(inputs))
     if not is_picture(inputs):
         return None
     if type(module) is nn.Conv2d and module.groups == 1:
-        return _Part(module)
-    return _Maps(module) if type(module) in _ON_EACH_MAP else None
+        return _UnitSharding(module)
+    return _ChannelSharding(module) if type(module) in _CHANNELWISE else None
 
 
 def by_rows(module: nn.Module, inputs: Shape) -> Divisible | None:
-    """`module` cut by the rows of a picture of the shape `inputs`; None if it cannot be."""
+    """Return a `Divisible` that shards `module` by image rows, or None if that is unsupported.
+
+    `inputs` is the input shape of one example.
+    """
     if not is_picture(inputs):
         return None
     height = inputs[1]
     if isinstance(module, Divisible):
         return module if module.cut_axis == ROWS else None
     if type(module) is LocallyConnected:
-        return _Window(module, height, module.size, module.stride, module.padding, module.shape[2])
+        return _RowSharding(module, height, module.size, module.stride, module.padding, module.shape[2])
     if type(module) is nn.Conv2d and module.padding_mode == "zeros" and not isinstance(module.padding, str):
-        size = _reach(module.kernel_size, module.dilation)
-        return _Window(module, height, size, module.stride[0], module.padding[0])
-    if type(module) in _POOLING and _first(module.padding) == 0:
-        size = _reach(module.kernel_size, getattr(module, "dilation", 1))
-        return _Window(module, height, size, _first(module.stride))
+        size = _compute_kernel_height(module.kernel_size, module.dilation)
+        return _RowSharding(module, height, size, module.stride[0], module.padding[0])
+    if type(module) in _POOLING and _get_vertical(module.padding) == 0:
+        size = _compute_kernel_height(module.kernel_size, getattr(module, "dilation", 1))
+        return _RowSharding(module, height, size, _get_vertical(module.stride))
     if type(module) is nn.LocalResponseNorm:
-        return _Window(module, height, 1, 1)
+        return _RowSharding(module, height, 1, 1)
     return None
 
 
-def holding(module: nn.Module, pieces: Pieces) -> list[tuple[str, nn.Parameter]]:
-    """Copies of what `pieces` name of a module's parameters, and of all others, by their names."""
-    found = []
+def _copy_parameters(module: nn.Module, pieces: Pieces) -> list[tuple[str, nn.Parameter]]:
+    """Return named copies of the parameters of `module`, with those listed in `pieces` narrowed to their slices."""
+    copies = []
     for name, parameter in module.named_parameters():
-        own = parameter.detach()
+        values = parameter.detach()
         if name in pieces:
             axis, start, stop = pieces[name]
-            own = own.narrow(axis, start, stop - start)
-        found.append((name, nn.Parameter(own.clone(memory_format=torch.contiguous_format), parameter.requires_grad)))
-    return found
+            values = values.narrow(axis, start, stop - start)
+        copies.append(
+            (name, nn.Parameter(values.clone(memory_format=torch.contiguous_format), parameter.requires_grad))
+        )
+    return copies
 
 
-def part_of(module: nn.Module, way: Divisible, interval: Interval) -> nn.Module:
-    """What computes these outputs of `module`, with parameters of its own."""
-    made = way.part(*interval)
-    own = dict(holding(module, way.pieces(*interval)))
-    inner = made.module if isinstance(made, _Padded) else made
-    for name, parameter in own.items():
-        _place(inner, name, parameter)
-    return made
+def part_of(module: nn.Module, sharding: Divisible, interval: Interval) -> nn.Module:
+    """Build the shard of `module` that computes the outputs in `interval`, with its own copy of the parameters."""
+    shard = sharding.part(*interval)
+    parameters = dict(_copy_parameters(module, sharding.pieces(*interval)))
+    inner = shard.module if isinstance(shard, _Padded) else shard
+    for name, parameter in parameters.items():
+        _set_parameter(inner, name, parameter)
+    return shard
 
 
-def _place(module: nn.Module, name: str, parameter: nn.Parameter) -> None:
+def _set_parameter(module: nn.Module, name: str, parameter: nn.Parameter) -> None:
     *path, last = name.split(".")
-    for each in path:
-        module = module.get_submodule(each)
-    module._parameters = {**module._parameters, last: parameter}  # a copy of a module shares them with it
+    for child_name in path:
+        module = module.get_submodule(child_name)
+    module._parameters = {**module._parameters, last: parameter}  # A shallow copy shares this dict with the original.
 
 
-def _reach(size: Any, dilation: Any) -> int:
-    """How many rows a window spans."""
-    return (_first(size) - 1) * _first(dilation) + 1
+def _compute_kernel_height(size: Any, dilation: Any) -> int:
+    """Return the number of input rows that a kernel spans, including dilation."""
+    return (_get_vertical(size) - 1) * _get_vertical(dilation) + 1
 
 
-def _first(size: Any) -> int:
+def _get_vertical(size: Any) -> int:
     return int(size[0] if isinstance(size, tuple) else size)

@@ -1,9 +1,9 @@
-"""Distributed arrays: which slice each rank of a replica holds, and how ranks exchange slices.
+"""Sharded activations: the slice that each rank of a model replica holds, and the exchange of slices between ranks.
 
-the rows of a picture on two ranks, and what filters of 3 by 3 pixels want of them
+For example, two ranks hold the rows of an image (left), and 3x3 filters need one extra row from the neighbor (right):
 
-rank 0  ████████            ████████▒
-rank 1          ████████           ▒████████
+    rank 0  ████████            ████████▒
+    rank 1          ████████           ▒████████
 """
 
 from collections.abc import Callable, Sequence
@@ -16,27 +16,27 @@ from torch import Tensor
 from anabranch.comm.base import Communicator, Request
 
 Shape = tuple[int, ...]
-"""Of one example."""
+"""Shape of one example, without the batch axis."""
 Interval = tuple[int, int]
-"""From one place up to, and without, another."""
+"""Half-open index range (start, stop)."""
 Box = tuple[Interval, ...]
-"""An interval of each axis, that of the examples first."""
+"""Region of a tensor, as one index range per axis, with the batch axis first."""
 
 EXAMPLES, UNITS, ROWS = 0, 1, 2
-"""Axes: of a batch, of an example's units (the channels of a picture), and of a picture's rows."""
+"""Indices of the batch axis, the unit (or channel) axis and the image row axis."""
 
 WORD = 4
-"""Units that share a word of noise, and so a rank."""
+"""Number of consecutive units that share one word of random bits, and must therefore be on the same rank."""
 
 
 @dataclass(frozen=True)
 class Layout:
-    """An interval of one axis for each rank.
+    """Assignment of a slice of an activation tensor to each rank, along one axis.
 
     Attributes:
-        shape: of one example.
-        axis: which is cut.
-        intervals: of that axis, by rank; of the examples they are shares, as many as there are ranks.
+        shape: Shape of one example.
+        axis: Sharded axis, where 0 is the batch axis.
+        intervals: Index range of each rank. On the batch axis, the unit is the batch size over the number of ranks.
     """
 
     shape: Shape
@@ -44,7 +44,7 @@ class Layout:
     intervals: tuple[Interval, ...]
 
     def boxes(self, examples: int) -> list[Box]:
-        """Each rank's part of an array of so many examples; one without any values where it has none."""
+        """Return each rank's region of a tensor with batch size `examples`. A region may be empty."""
         return [self._box(examples, interval) for interval in self.intervals]
 
     def _box(self, examples: int, interval: Interval) -> Box:
@@ -57,160 +57,158 @@ class Layout:
 
 
 def is_picture(shape: Shape) -> bool:
-    """Whether these are maps with rows and columns."""
+    """Return whether `shape` is an image shape (channels, height, width)."""
     return len(shape) == 3
 
 
 def evenly(length: int, ranks: int, step: int = 1) -> tuple[Interval, ...]:
-    """`length` places for so many ranks, as equal as can be; the cuts are at multiples of `step`."""
-    whole = -(-length // step)
-    edges = [min(length, whole * rank // ranks * step) for rank in range(ranks + 1)]
+    """Split `length` indices into `ranks` nearly equal ranges whose inner boundaries are multiples of `step`."""
+    blocks = -(-length // step)
+    edges = [min(length, blocks * rank // ranks * step) for rank in range(ranks + 1)]
     return tuple(pairwise(edges))
 
 
 def given_to(length: int, ranks: Sequence[bool]) -> tuple[Interval, ...]:
-    """All of `length` places for some ranks, nothing for the others."""
-    return tuple((0, length if has else 0) for has in ranks)
+    """Return the full range (0, `length`) for each true entry of `ranks`, and an empty range for the others."""
+    return tuple((0, length if selected else 0) for selected in ranks)
 
 
 def overlap(a: Box, b: Box) -> Box | None:
-    """What two boxes have in common, if anything."""
-    found = tuple((max(p, r), min(q, s)) for (p, q), (r, s) in zip(a, b, strict=True))
-    return found if all(start < stop for start, stop in found) else None
+    """Return the intersection of two tensor regions, or None if it is empty."""
+    intersection = tuple((max(p, r), min(q, s)) for (p, q), (r, s) in zip(a, b, strict=True))
+    return intersection if all(start < stop for start, stop in intersection) else None
 
 
 def within(inner: Box, outer: Box) -> tuple[slice, ...]:
-    """Where `inner` lies in memory that holds `outer`."""
+    """Return the slices that select the region `inner` from a tensor that stores the region `outer`."""
     return tuple(slice(p - r, q - r) for (p, q), (r, _) in zip(inner, outer, strict=True))
 
 
 def lengths(box: Box) -> list[int]:
-    """The shape of memory for it."""
+    """Return the shape of a tensor that stores the region `box`."""
     return [stop - start for start, stop in box]
 
 
-# A distributed array: each rank has a part of it, and asks for the part that it needs (Coates et al. 2013).
-#
-# What computes a layer sees the window that it asked for, and never a message. A value crosses a cut once for each rank
-# that wants it, as in DistBelief (Dean et al. 2012). The way back is the exact adjoint: every rank returns what it
-# found for its window, and the owner adds that up, in rank order; so ⟨F x, y⟩ = ⟨x, F* y⟩, and simulated bits are those
-# of MPI.
-
-
 TAG = 7301
-Place = tuple[slice, ...]
-Parts = list[tuple[int, Tensor]]
+Slices = tuple[slice, ...]
+PeerTensors = list[tuple[int, Tensor]]
 
 
 class Exchange:
-    """The way from how an array is held to how it is wanted, and back.
+    """Redistribution of a sharded tensor from one layout to another, with its backward pass (Coates et al. 2013).
+
+    Layers see only the input slice that they request, and never communicate. Each value is sent once to each rank that
+    needs it, as in DistBelief (Dean et al. 2012). The backward pass is the exact adjoint, ⟨F x, y⟩ = ⟨x, F* y⟩: ranks
+    return the gradients of their slices, and the owner sums them in rank order. Simulated and MPI runs are therefore
+    bitwise identical.
 
     Args:
-        comm: of the replica's ranks.
-        held: without an overlap.
-        wanted: windows, which may overlap.
+        comm: Communicator of the ranks of one model replica.
+        held: Source layout, whose slices do not overlap.
+        wanted: Target layout, whose slices may overlap.
     """
 
     def __init__(self, comm: Communicator, held: Layout, wanted: Layout) -> None:
-        self._comm, self._held, self._wanted = comm, held, wanted
-        self._moves: dict[tuple[int, bool], _Move] = {}
-        self._sent: list[tuple[Request, Tensor]] = []  # with what must stay until it has left
+        self._comm, self._source, self._target = comm, held, wanted
+        self._transfers: dict[tuple[int, bool], _Transfers] = {}
+        self._pending_sends: list[tuple[Request, Tensor]] = []  # Each tensor must stay alive until its send completes.
 
     def window(self, x: Tensor, examples: int) -> Tensor:
-        """What this rank wants, from its part `x` of an array of so many examples."""
-        return self._carry(x, self._move(examples, back=False), torch.Tensor.copy_)
+        """Return this rank's slice in the target layout, from its source shard `x`. `examples` is the batch size."""
+        return self._redistribute(x, self._get_transfers(examples, backward=False), torch.Tensor.copy_)
 
     def adjoint(self, x: Tensor, examples: int) -> Tensor:
-        """For this rank's part the sum of what all have found for it, from `x`, what it found for its window."""
-        return self._carry(x, self._move(examples, back=True), torch.Tensor.add_)
+        """Return the gradient of this rank's source shard, summed over ranks, from the gradient `x` of its slice."""
+        return self._redistribute(x, self._get_transfers(examples, backward=True), torch.Tensor.add_)
 
     def settle(self) -> None:
-        """Wait until all that was sent has left."""
-        while self._sent:
-            self._sent.pop(0)[0].wait()
+        """Block until all pending sends have completed."""
+        while self._pending_sends:
+            self._pending_sends.pop(0)[0].wait()
 
-    def _move(self, examples: int, *, back: bool) -> "_Move":
-        if (examples, back) not in self._moves:
-            held, wanted = self._held.boxes(examples), self._wanted.boxes(examples)
-            self._moves[examples, back] = _Move.of(self._comm.rank, *((wanted, held) if back else (held, wanted)))
-        return self._moves[examples, back]
+    def _get_transfers(self, examples: int, *, backward: bool) -> "_Transfers":
+        if (examples, backward) not in self._transfers:
+            held, wanted = self._source.boxes(examples), self._target.boxes(examples)
+            regions = (wanted, held) if backward else (held, wanted)
+            self._transfers[examples, backward] = _Transfers.from_regions(self._comm.rank, *regions)
+        return self._transfers[examples, backward]
 
-    def _carry(self, x: Tensor, move: "_Move", put: Callable[[Tensor, Tensor], object]) -> Tensor:
+    def _redistribute(self, x: Tensor, transfers: "_Transfers", combine: Callable[[Tensor, Tensor], object]) -> Tensor:
         if x.is_meta:
-            return self._carry_outlines(x, move)
-        self._sent = [(request, part) for request, part in self._sent if not request.done()]
-        for other, place in move.sent:
-            part = x[place].contiguous()
-            self._sent.append((self._comm.isend(part, other, TAG), part))
-        out = x.new_zeros(move.room)
-        coming: list[Request | None] = []
+            return self._redistribute_meta(x, transfers)
+        self._pending_sends = [(request, part) for request, part in self._pending_sends if not request.done()]
+        for other, index in transfers.sends:
+            part = x[index].contiguous()
+            self._pending_sends.append((self._comm.isend(part, other, TAG), part))
+        out = x.new_zeros(transfers.output_shape)
+        requests: list[Request | None] = []
         parts: list[Tensor] = []
-        for other, place in move.coming:
+        for other, index in transfers.receives:
             if other == self._comm.rank:
-                coming.append(None)
-                parts.append(x[move.kept])
+                requests.append(None)
+                parts.append(x[transfers.local_slice])
             else:
-                parts.append(torch.empty_like(out[place], memory_format=torch.contiguous_format))
-                coming.append(self._comm.irecv(parts[-1], other, TAG))
-        for request, part, (_, place) in zip(coming, parts, move.coming, strict=True):
+                parts.append(torch.empty_like(out[index], memory_format=torch.contiguous_format))
+                requests.append(self._comm.irecv(parts[-1], other, TAG))
+        for request, part, (_, index) in zip(requests, parts, transfers.receives, strict=True):
             if request is not None:
                 request.wait()
-            put(out[place], part)
+            combine(out[index], part)
         return out
 
-    def _carry_outlines(self, x: Tensor, move: "_Move") -> Tensor:
-        """The same messages of what has no memory: torch takes longer to cut a meta tensor than we to send it."""
-        leaving, coming = move.outlines(x.dtype)
-        self._sent += [(self._comm.isend(part, other, TAG), part) for other, part in leaving]
-        for request in [self._comm.irecv(part, other, TAG) for other, part in coming]:
+    def _redistribute_meta(self, x: Tensor, transfers: "_Transfers") -> Tensor:
+        """Exchange meta tensors for a timing-only run, using cached ones because slicing a meta tensor is slow."""
+        outgoing, incoming = transfers.get_meta_tensors(x.dtype)
+        self._pending_sends += [(self._comm.isend(part, other, TAG), part) for other, part in outgoing]
+        for request in [self._comm.irecv(part, other, TAG) for other, part in incoming]:
             request.wait()
-        return x.new_empty(move.room)
+        return x.new_empty(transfers.output_shape)
 
 
 @dataclass(frozen=True)
-class _Move:
-    """What a rank sends and gets.
+class _Transfers:
+    """The sends and receives of one rank in one redistribution of a sharded tensor.
 
     Attributes:
-        rank: this one.
-        room: the shape of what comes.
-        sent: to whom, and where it lies in what goes.
-        coming: from whom, this rank too, in the order of ranks; and where it lies in what comes.
-        kept: where what comes from this rank lies in what goes.
+        rank: This rank.
+        output_shape: Shape of the result on this rank.
+        sends: Destination rank and slice of the input, for each send.
+        receives: Source rank and slice of the result, in rank order and including this rank.
+        local_slice: Slice of the input that stays on this rank.
     """
 
     rank: int
-    room: list[int]
-    sent: list[tuple[int, Place]]
-    coming: list[tuple[int, Place]]
-    kept: Place
-    _outlines: dict[torch.dtype, tuple[Parts, Parts]] = field(default_factory=dict, repr=False)
+    output_shape: list[int]
+    sends: list[tuple[int, Slices]]
+    receives: list[tuple[int, Slices]]
+    local_slice: Slices
+    _meta_tensors: dict[torch.dtype, tuple[PeerTensors, PeerTensors]] = field(default_factory=dict, repr=False)
 
     @classmethod
-    def of(cls, rank: int, sources: list[Box], targets: list[Box]) -> "_Move":
-        """Of this rank, from what the ranks have to what they are to have."""
-        mine, room = sources[rank], targets[rank]
-        leaving = {other: overlap(mine, target) for other, target in enumerate(targets)}
-        coming = {other: overlap(source, room) for other, source in enumerate(sources)}
-        own = leaving.pop(rank)
+    def from_regions(cls, rank: int, sources: list[Box], targets: list[Box]) -> "_Transfers":
+        """Compute the transfers of `rank` from every rank's source region and target region."""
+        local_source, local_target = sources[rank], targets[rank]
+        outgoing = {other: overlap(local_source, target) for other, target in enumerate(targets)}
+        incoming = {other: overlap(source, local_target) for other, source in enumerate(sources)}
+        local_overlap = outgoing.pop(rank)
         return cls(
             rank,
-            lengths(room),
-            [(other, within(common, mine)) for other, common in leaving.items() if common],
-            [(other, within(common, room)) for other, common in coming.items() if common],
-            within(own, mine) if own else (),
+            lengths(local_target),
+            [(other, within(common, local_source)) for other, common in outgoing.items() if common],
+            [(other, within(common, local_target)) for other, common in incoming.items() if common],
+            within(local_overlap, local_source) if local_overlap else (),
         )
 
-    def outlines(self, dtype: torch.dtype) -> tuple[Parts, Parts]:
-        """Meta tensors as large as what goes to others, and as what comes from them."""
-        if dtype not in self._outlines:
-            coming = [(other, place) for other, place in self.coming if other != self.rank]
-            self._outlines[dtype] = _outlined(self.sent, dtype), _outlined(coming, dtype)
-        return self._outlines[dtype]
+    def get_meta_tensors(self, dtype: torch.dtype) -> tuple[PeerTensors, PeerTensors]:
+        """Return cached meta tensors with the shapes of the outgoing and the incoming messages."""
+        if dtype not in self._meta_tensors:
+            incoming = [(other, index) for other, index in self.receives if other != self.rank]
+            self._meta_tensors[dtype] = _make_meta_tensors(self.sends, dtype), _make_meta_tensors(incoming, dtype)
+        return self._meta_tensors[dtype]
 
 
-def _outlined(places: list[tuple[int, Place]], dtype: torch.dtype) -> Parts:
+def _make_meta_tensors(slices: list[tuple[int, Slices]], dtype: torch.dtype) -> PeerTensors:
     return [
-        (other, torch.empty([one.stop - one.start for one in place], dtype=dtype, device="meta"))
-        for other, place in places
+        (other, torch.empty([axis_slice.stop - axis_slice.start for axis_slice in index], dtype=dtype, device="meta"))
+        for other, index in slices
     ]

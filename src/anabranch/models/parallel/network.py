@@ -1,12 +1,7 @@
-"""One rank's part of a network, and the way through all of it.
+"""One rank's shard of a model-parallel network, with its forward and backward passes.
 
-Messages pass between the stages, and never while torch differentiates one: simulated ranks take turns where they wait,
-which they cannot do inside its engine.
-
-A stage that is computed twice, so that nothing inside it is kept between the way up and the way back.
-
-So GPipe spares memory (Huang et al. 2019, section 2.3). `torch.utils.checkpoint` would compute inside torch's engine,
-keep the outputs, and have batch normalisation count every example twice.
+Ranks communicate between stages and never inside autograd, because simulated ranks switch coroutines when they wait,
+which is impossible inside the autograd engine.
 """
 
 import copy
@@ -31,64 +26,67 @@ from anabranch.models.parallel.plan import SplitPlan, Stage
 from anabranch.seeding import global_generators
 
 Worked = Callable[[int, int, bool], None]
-"""Hears that this rank has computed a stage, of so many examples, and whether on the way back."""
+"""Callback that runs after each stage, with the stage index, the batch size and whether it was a backward pass."""
 
 Scope = Callable[[], AbstractContextManager[object]]
-"""Puts a noise and a precision in force while a stage is computed, but not while messages pass: simulated ranks share a
-thread, and so torch's state."""
+"""Factory of a context that sets the RNG state and precision while a stage is computed. It is exited during
+communication, because simulated ranks share one thread and therefore torch's global state."""
 
 
-_GeneratorStates = tuple[list[Tensor], dict[str, Any], tuple[Any, ...]]  # of torch, NumPy and Python
+_GeneratorStates = tuple[list[Tensor], dict[str, Any], tuple[Any, ...]]  # RNG states of torch, NumPy and Python.
 
 
 class Again:
-    """What computes `module` again as it is computed next: with the same noise, buffers and precision.
+    """Activation checkpoint that replays a stage's next forward pass with the same RNG state, buffers and precision.
+
+    This saves memory as in GPipe (Huang et al. 2019, section 2.3). `torch.utils.checkpoint` is unsuitable: it would
+    recompute inside the autograd engine, keep the outputs, and update batch normalization statistics twice.
 
     Args:
-        module: the stage.
-        window: what it is given.
+        module: Layers of the stage.
+        inputs: Input tensor of the stage.
     """
 
-    def __init__(self, module: nn.Module, window: Tensor) -> None:
-        self._module, self._window, self._version = module, window, window._version
-        self._generators = global_generators(window.device)
-        self._noise, self._buffers = self._drawn(), self._kept()
-        kind = "cpu" if window.is_meta else window.device.type
-        self._precision = kind, torch.get_autocast_dtype(kind), torch.is_autocast_enabled(kind)
+    def __init__(self, module: nn.Module, inputs: Tensor) -> None:
+        self._module, self._inputs, self._version = module, inputs, inputs._version
+        self._generators = global_generators(inputs.device)
+        self._rng_states, self._buffers = self._get_rng_states(), self._clone_buffers()
+        device_type = "cpu" if inputs.is_meta else inputs.device.type
+        self._precision = device_type, torch.get_autocast_dtype(device_type), torch.is_autocast_enabled(device_type)
 
     def can(self) -> bool:
-        """Whether the window is still what it was: a layer may write into it."""
-        return self._window._version == self._version
+        """Return whether the saved input is unchanged. An in-place layer may have overwritten it."""
+        return self._inputs._version == self._version
 
     @contextmanager
     def outputs(self) -> Iterator[Tensor]:
-        """The stage's outputs, to be differentiated while this lasts; noise and buffers go on as if it had not been."""
-        noise, buffers = self._drawn(), self._kept()
-        self._draw_from(self._noise)
-        self._keep(self._buffers)
+        """Recompute and yield the stage's outputs for the backward pass. RNG state and buffers are then restored."""
+        rng_states, buffers = self._get_rng_states(), self._clone_buffers()
+        self._set_rng_states(self._rng_states)
+        self._restore_buffers(self._buffers)
         try:
             with torch.autocast(*self._precision):
-                found: Tensor = self._module(self._window)
-            self._draw_from(noise)
-            yield found
+                outputs: Tensor = self._module(self._inputs)
+            self._set_rng_states(rng_states)
+            yield outputs
         finally:
-            self._keep(buffers)
+            self._restore_buffers(buffers)
 
-    def _drawn(self) -> _GeneratorStates:
+    def _get_rng_states(self) -> _GeneratorStates:
         states = [generator.get_state() for generator in self._generators]
         return states, np.random.get_state(legacy=False), random.getstate()
 
-    def _draw_from(self, noise: _GeneratorStates) -> None:
-        torch_states, numpy_state, python_state = noise
+    def _set_rng_states(self, rng_states: _GeneratorStates) -> None:
+        torch_states, numpy_state, python_state = rng_states
         for generator, state in zip(self._generators, torch_states, strict=True):
             generator.set_state(state)
         np.random.set_state(numpy_state)
         random.setstate(python_state)
 
-    def _kept(self) -> list[Tensor]:
+    def _clone_buffers(self) -> list[Tensor]:
         return [buffer.clone() for buffer in self._module.buffers()]
 
-    def _keep(self, buffers: list[Tensor]) -> None:
+    def _restore_buffers(self, buffers: list[Tensor]) -> None:
         with torch.no_grad():
             for buffer, content in zip(self._module.buffers(), buffers, strict=True):
                 buffer.copy_(content)
@@ -96,24 +94,32 @@ class Again:
 
 @dataclass
 class Passage:
-    """One way up: of each stage the window that it saw, and what it found there, or finds again. None: of others."""
+    """State that one forward pass saves for its backward pass.
+
+    Attributes:
+        examples: Batch size.
+        windows: Input of each stage, or None for a stage that only other ranks compute.
+        saved: Output or activation checkpoint of each stage, or None for a stage that only other ranks compute.
+        outputs: Full network outputs on the ranks that compute the loss, and None on the others.
+    """
 
     examples: int
     windows: list[Tensor | None]
-    found: list[Tensor | Again | None]
+    saved: list[Tensor | Again | None]
     outputs: Tensor | None
 
 
 class SplitNetwork(nn.Module):
-    """What one rank has of a network that is cut by `plan`. Its methods are collective.
+    """One rank's shard of a model-parallel network. The forward and backward passes are collective.
 
     Args:
-        plan: of the whole.
-        comm: of the replica's ranks.
-        values: the whole's layers in their order, if `plan` is of an outline. Each is gone before the next one comes.
-        microbatches: in which a minibatch is trained on.
-        recompute: whether stages are computed again on the way back, to spare memory.
-        worked: hears of every computation.
+        plan: Assignment of the network's layers to ranks.
+        comm: Communicator of the ranks of one model replica.
+        microbatches: Number of microbatches per minibatch.
+        recompute: Whether to recompute activations in the backward pass to save memory.
+        worked: Callback that runs after each forward or backward pass of a stage.
+        values: Initialized layers in order, if `plan` was built from a meta-device model. Each layer is released before
+            the next one is read.
     """
 
     def __init__(
@@ -129,176 +135,183 @@ class SplitNetwork(nn.Module):
         self.plan, self.comm, self.worked = plan, comm, worked
         self.microbatches, self.recompute = microbatches, recompute
         self.pieces = Pieces.of(plan)
-        parts = _parts(plan, comm.rank, values or (cell.module for cell in plan.cells))
-        self.data = nn.Sequential(*(cell.module for cell in plan.data))
-        self.stages = nn.ModuleList(_own(stage, comm.rank, parts) for stage in plan.stages)
+        shards = _build_layer_shards(plan, comm.rank, values or (planned.module for planned in plan.cells))
+        self.data = nn.Sequential(*(planned.module for planned in plan.data))
+        self.stages = nn.ModuleList(_build_stage(stage, comm.rank, shards) for stage in plan.stages)
         between = zip(plan.stages[:-1], plan.stages[1:], strict=True)
         self._exchanges = [Exchange(comm, below.held, above.wanted) for below, above in between]
-        held = plan.outputs
-        everybody = Layout(held.shape, UNITS, given_to(held.shape[0], [True] * plan.ranks))
-        looking = Layout(held.shape, UNITS, given_to(held.shape[0], plan.lookers))
-        self._looking, self._telling = Exchange(comm, held, looking), Exchange(comm, held, everybody)
+        output_layout = plan.outputs
+        on_all_ranks = Layout(output_layout.shape, UNITS, given_to(output_layout.shape[0], [True] * plan.ranks))
+        on_loss_ranks = Layout(output_layout.shape, UNITS, given_to(output_layout.shape[0], plan.lookers))
+        self._to_loss_ranks, self._to_all_ranks = (
+            Exchange(comm, output_layout, on_loss_ranks),
+            Exchange(comm, output_layout, on_all_ranks),
+        )
 
     def forward(self, x: Tensor) -> Tensor:
-        """All outputs [batch, outputs], on every rank; nothing is differentiated."""
+        """Return the full outputs [batch, outputs] on every rank, without tracking gradients."""
         with torch.no_grad():
-            _, found = self._up(x)
-            outputs = self._telling.window(found, len(x))
+            _, local_outputs = self._run_stages(x)
+            outputs = self._to_all_ranks.window(local_outputs, len(x))
         self.settle()
         return outputs
 
     def ahead(self, x: Tensor, scope: Scope = nullcontext, *, keep: bool = True) -> Passage:
-        """The way up, so that `back` can follow; the outputs are there on the ranks that look at them.
+        """Run the forward pass for training, and return the state that the backward pass needs.
 
-        Without `keep` only windows stay until then, and `back` computes each stage again.
+        The state has the full outputs on the ranks that compute the loss. With `keep=False`, only the stage inputs are
+        saved, and the backward pass recomputes each stage.
         """
-        passage, found = self._up(x, scope, keep=keep)
-        outputs = self._looking.window(found, passage.examples)
+        state, local_outputs = self._run_stages(x, scope, keep=keep)
+        outputs = self._to_loss_ranks.window(local_outputs, state.examples)
         if self.plan.lookers[self.comm.rank]:
-            passage.outputs = outputs.requires_grad_()
-        return passage
+            state.outputs = outputs.requires_grad_()
+        return state
 
-    def back(self, passage: Passage, scope: Scope = nullcontext) -> None:
-        """Add the gradient to the parameters', once that of the outputs is known."""
-        n, rank = passage.examples, self.comm.rank
-        gradient = None if passage.outputs is None else passage.outputs.grad
-        if gradient is not None:  # every rank that looks has found all of it
-            gradient = gradient[within(self.plan.outputs.boxes(n)[rank], _all_of(gradient))]
-        for number in reversed(range(len(self.stages))):
-            window, found = passage.windows[number], passage.found[number]
-            if found is not None and gradient is not None:
-                self._differentiate(number, n, found, gradient, scope)
-            if number:
-                below = None if window is None else window.grad
-                if below is None:
-                    below = self._nothing(self.plan.stages[number].wanted, n)
-                gradient = self._exchanges[number - 1].adjoint(below, n)
-            passage.windows[number] = passage.found[number] = None  # their memory is free
+    def back(self, state: Passage, scope: Scope = nullcontext) -> None:
+        """Run the backward pass from the gradient of the saved outputs, and accumulate the parameter gradients."""
+        n, rank = state.examples, self.comm.rank
+        gradient = None if state.outputs is None else state.outputs.grad
+        if gradient is not None:  # Every rank that computes the loss has the full output gradient.
+            gradient = gradient[within(self.plan.outputs.boxes(n)[rank], _get_full_region(gradient))]
+        for index in reversed(range(len(self.stages))):
+            inputs, saved = state.windows[index], state.saved[index]
+            if saved is not None and gradient is not None:
+                self._backward_stage(index, n, saved, gradient, scope)
+            if index:
+                input_gradient = None if inputs is None else inputs.grad
+                if input_gradient is None:
+                    input_gradient = self._make_zeros(self.plan.stages[index].wanted, n)
+                gradient = self._exchanges[index - 1].adjoint(input_gradient, n)
+            state.windows[index] = state.saved[index] = None  # Free the stage's activations.
 
     def own_layers(self) -> tuple[int, nn.Module, Callable[..., None]]:
-        """Those that this rank has all of, from its inputs on, the number of their stage, and what hears of their work.
+        """Return the index, the layers and the timing callback of this rank's pipeline stage.
 
-        Raises:
-            UsageError: the network is not cut by layers.
+        The first stage includes the input layers. Raises UsageError unless the network uses pipeline parallelism.
         """
-        own = [(number, module) for number, module in enumerate(self.stages) if not isinstance(module, _Idle)]
-        if self.plan.cut != "layers" or len(own) != 1:
-            raise UsageError(f"each rank needs layers of its own: use {flag('cut')} layers.")
-        number, module = own[0]
-        return number, module if number else nn.Sequential(self.data, module), partial(self._tell, number)
+        local_stages = [
+            (index, module) for index, module in enumerate(self.stages) if not isinstance(module, _IdleStage)
+        ]
+        if self.plan.cut != "layers" or len(local_stages) != 1:
+            raise UsageError(f"Each rank must hold exactly one pipeline stage. Use {flag('cut', 'layers')}.")
+        index, module = local_stages[0]
+        return index, module if index else nn.Sequential(self.data, module), partial(self._report_pass, index)
 
     def shared(self) -> list[nn.Parameter]:
-        """The parameters that every rank of the replica has, and whose gradients are added up."""
-        own = zip(trained_parameters(self), self.pieces.ranks[self.comm.rank], strict=True)
-        return [parameter for parameter, piece in own if piece.shared]
+        """Return the parameters that are replicated on all ranks of the replica, whose gradients must be summed."""
+        pairs = zip(trained_parameters(self), self.pieces.ranks[self.comm.rank], strict=True)
+        return [parameter for parameter, piece in pairs if piece.shared]
 
     def whole_buffers(self) -> dict[str, Tensor]:
-        """Those of the layers that this rank has all of, by their names in the whole network."""
+        """Return the buffers of this rank's unsharded layers, keyed by their names in the full network."""
         return {
-            f"{cell.name}.{name}": buffer
+            f"{planned.name}.{name}": buffer
             for stage, module in zip(self.plan.stages, self.stages, strict=True)
-            for cell, layer in zip(stage.cells, module.children(), strict=False)  # an idle one has no layers
-            if cell.way is None
+            for planned, layer in zip(stage.cells, module.children(), strict=False)  # An idle stage has no children.
+            if planned.way is None
             for name, buffer in layer.named_buffers()
         }
 
     def squares(self, x: Tensor) -> Tensor:
-        """The sum of squares of a vector [P] over all parameters, of which every rank has its part `x`."""
-        if x.is_meta:  # of an outline there is nothing to add up, but a message
+        """Return the squared L2 norm of a flat parameter vector [P], from this rank's shard `x`. Collective."""
+        if x.is_meta:  # A timing-only run has no values, but must still send the message.
             self.comm.allreduce(torch.zeros(1, dtype=torch.float64))
             return x.new_zeros(())
-        own = trained_parameters(self)
+        parameters = trained_parameters(self)
         shared = {id(parameter) for parameter in self.shared()}
-        found = torch.zeros(1, dtype=torch.float64)
-        for parameter, part in zip(own, torch.split(x, [p.numel() for p in own]), strict=True):
-            found += part.square().sum(dtype=torch.float64).cpu() / (self.comm.size if id(parameter) in shared else 1)
-        self.comm.allreduce(found)
-        return found[0]
+        total = torch.zeros(1, dtype=torch.float64)
+        for parameter, part in zip(parameters, torch.split(x, [p.numel() for p in parameters]), strict=True):
+            total += part.square().sum(dtype=torch.float64).cpu() / (self.comm.size if id(parameter) in shared else 1)
+        self.comm.allreduce(total)
+        return total[0]
 
     def settle(self) -> None:
-        """Wait until all that this rank has sent has left."""
-        for exchange in (*self._exchanges, self._looking, self._telling):
+        """Block until all of this rank's pending sends have completed."""
+        for exchange in (*self._exchanges, self._to_loss_ranks, self._to_all_ranks):
             exchange.settle()
 
-    def _up(self, x: Tensor, scope: Scope = nullcontext, *, keep: bool = True) -> tuple[Passage, Tensor]:
-        """With what this rank has of the outputs, as it travels."""
+    def _run_stages(self, x: Tensor, scope: Scope = nullcontext, *, keep: bool = True) -> tuple[Passage, Tensor]:
+        """Run all stages, and return the saved state and this rank's detached shard of the outputs."""
         n, rank = len(x), self.comm.rank
         with scope():
-            given = self.data(x)
-        passage = Passage(n, [], [], None)
-        found: Tensor | None = None
-        for number, (module, stage) in enumerate(zip(self.stages, self.plan.stages, strict=True)):
-            if found is None:
-                window = given[within(stage.wanted.boxes(n)[rank], _all_of(given))]
+            inputs = self.data(x)
+        state = Passage(n, [], [], None)
+        activations: Tensor | None = None
+        for index, (module, stage) in enumerate(zip(self.stages, self.plan.stages, strict=True)):
+            if activations is None:
+                stage_inputs = inputs[within(stage.wanted.boxes(n)[rank], _get_full_region(inputs))]
             else:
-                window = self._exchanges[number - 1].window(found, n)
-                window.requires_grad_(torch.is_grad_enabled())
-            if isinstance(module, _Idle):
-                kept, found = None, self._nothing(stage.held, n)
+                stage_inputs = self._exchanges[index - 1].window(activations, n)
+                stage_inputs.requires_grad_(torch.is_grad_enabled())
+            if isinstance(module, _IdleStage):
+                saved, activations = None, self._make_zeros(stage.held, n)
             else:
-                kept, found = self._computed(module, window, scope, keep=keep)
-                self._tell(number, n, back=False)
-            passage.windows.append(None if kept is None else window)
-            passage.found.append(kept)
-        assert found is not None
-        return passage, found
+                saved, activations = self._run_stage(module, stage_inputs, scope, keep=keep)
+                self._report_pass(index, n, back=False)
+            state.windows.append(None if saved is None else stage_inputs)
+            state.saved.append(saved)
+        assert activations is not None
+        return state, activations
 
-    def _computed(
-        self, module: nn.Module, window: Tensor, scope: Scope, *, keep: bool
+    def _run_stage(
+        self, module: nn.Module, inputs: Tensor, scope: Scope, *, keep: bool
     ) -> tuple[Tensor | Again, Tensor]:
-        """What stays of a stage for the way back, and what it has found, as that travels."""
+        """Run one stage, and return the value to save for the backward pass and the detached output to send."""
         with scope():
-            again = None if keep else Again(module, window)
-            found: Tensor = module(window)
-        spared = again is not None and again.can() and found.requires_grad
-        return again if again and spared else found, self._whole(found)
+            checkpoint = None if keep else Again(module, inputs)
+            outputs: Tensor = module(inputs)
+        can_recompute = checkpoint is not None and checkpoint.can() and outputs.requires_grad
+        return checkpoint if checkpoint and can_recompute else outputs, self._prepare_for_send(outputs)
 
-    def _differentiate(self, number: int, examples: int, found: Tensor | Again, gradient: Tensor, scope: Scope) -> None:
-        """The stage of this `number`, of which the way up has left `found`."""
-        if isinstance(found, Again):
-            with scope(), found.outputs() as outputs:
+    def _backward_stage(self, index: int, examples: int, saved: Tensor | Again, gradient: Tensor, scope: Scope) -> None:
+        """Backpropagate `gradient` through one stage, first recomputing it if `saved` is an activation checkpoint."""
+        if isinstance(saved, Again):
+            with scope(), saved.outputs() as outputs:
                 torch.autograd.backward(outputs, gradient.to(outputs.dtype))
-            self._tell(number, examples, back=False)
-        elif found.requires_grad:
+            self._report_pass(index, examples, back=False)
+        elif saved.requires_grad:
             with scope():
-                torch.autograd.backward(found, gradient.to(found.dtype))
+                torch.autograd.backward(saved, gradient.to(saved.dtype))
         else:
             return
-        self._tell(number, examples, back=True)
+        self._report_pass(index, examples, back=True)
 
-    def _whole(self, found: Tensor) -> Tensor:
-        """As it travels: in the type of the weights, whatever autocast has made of it."""
-        return found.detach().to(next(self.parameters()).dtype)
+    def _prepare_for_send(self, outputs: Tensor) -> Tensor:
+        """Detach `outputs` and cast them to the parameter dtype, which messages use regardless of autocast."""
+        return outputs.detach().to(next(self.parameters()).dtype)
 
-    def _nothing(self, layout: Layout, examples: int) -> Tensor:
-        """This rank's part of an array, of which it has none."""
+    def _make_zeros(self, layout: Layout, examples: int) -> Tensor:
+        """Return zeros with the shape of this rank's slice in `layout`, for a stage that produced no values here."""
         like = next(self.parameters())
         return like.detach().new_zeros(lengths(layout.boxes(examples)[self.comm.rank]))
 
-    def _tell(self, number: int, examples: int, *, back: bool) -> None:
+    def _report_pass(self, index: int, examples: int, *, back: bool) -> None:
         if self.worked:
-            self.worked(number, examples, back)
+            self.worked(index, examples, back)
 
 
-class _Idle(nn.Module):
-    """Others compute this stage."""
+class _IdleStage(nn.Module):
+    """Placeholder for a stage that only other ranks compute."""
 
 
-def _parts(plan: SplitPlan, rank: int, layers: Iterable[nn.Module]) -> dict[str, nn.Module]:
-    """What `rank` has of each layer, by its name."""
-    found = {}
-    for cell, layer in zip(plan.cells, layers, strict=True):
-        if cell.intervals and cell.is_of(rank):
-            way = cell.way
-            found[cell.name] = copy.deepcopy(layer) if way is None else part_of(layer, way, cell.intervals[rank])
-    return found
+def _build_layer_shards(plan: SplitPlan, rank: int, layers: Iterable[nn.Module]) -> dict[str, nn.Module]:
+    """Build the shard of each layer that `rank` computes, keyed by layer name."""
+    shards = {}
+    for planned, layer in zip(plan.cells, layers, strict=True):
+        if planned.intervals and planned.is_of(rank):
+            sharding = planned.way
+            shards[planned.name] = (
+                copy.deepcopy(layer) if sharding is None else part_of(layer, sharding, planned.intervals[rank])
+            )
+    return shards
 
 
-def _own(stage: Stage, rank: int, parts: dict[str, nn.Module]) -> nn.Module:
+def _build_stage(stage: Stage, rank: int, shards: dict[str, nn.Module]) -> nn.Module:
     if not stage.cells[-1].is_of(rank):
-        return _Idle()
-    return nn.Sequential(*(parts[cell.name] for cell in stage.cells))
+        return _IdleStage()
+    return nn.Sequential(*(shards[planned.name] for planned in stage.cells))
 
 
-def _all_of(x: Tensor) -> Box:
+def _get_full_region(x: Tensor) -> Box:
     return tuple((0, length) for length in x.shape)

@@ -1,4 +1,4 @@
-"""Which part of a whole network's parameters each rank has: how parts become a whole, and a whole parts."""
+"""Mapping between the parameters of a full network and the shards that each rank holds."""
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -11,19 +11,19 @@ from anabranch.models.parallel.plan import Cell, SplitPlan
 
 TAG = 7302
 Room = Callable[..., Tensor]
-"""As `torch.empty`."""
+"""Function that allocates a tensor, with the signature of `torch.empty`."""
 
 
 @dataclass(frozen=True)
 class Piece:
-    """What a rank has of one parameter.
+    """The slice of one parameter that a rank holds.
 
     Attributes:
-        name: of the parameter in the whole network.
-        axis: which is cut.
-        start: from where.
-        stop: to where.
-        shared: whether all ranks have it.
+        name: Name of the parameter in the full network.
+        axis: Sharded axis.
+        start: First index of the slice.
+        stop: End of the slice (exclusive).
+        shared: Whether the parameter is replicated on all ranks.
     """
 
     name: str
@@ -34,21 +34,21 @@ class Piece:
 
     @property
     def length(self) -> int:
-        """Of this part, along its axis."""
+        """Length of the slice along the sharded axis."""
         return self.stop - self.start
 
     def of(self, parameter: Tensor) -> Tensor:
-        """This part of the whole parameter, as a view."""
+        """Return this slice of the full `parameter`, as a view."""
         return parameter.narrow(self.axis, self.start, self.stop - self.start) if parameter.dim() else parameter
 
 
 @dataclass(frozen=True)
 class Pieces:
-    """The parameters of a whole, in their order, and what each rank has of them.
+    """The trainable parameters of a full network, and the slices of them that each rank holds.
 
     Attributes:
-        whole: their shapes, by name.
-        ranks: of each rank the pieces, in the order of its own parameters.
+        whole: Shape of each full parameter by name, in the network's order.
+        ranks: Slices of each rank, in the order of that rank's parameters.
     """
 
     whole: dict[str, torch.Size]
@@ -56,72 +56,83 @@ class Pieces:
 
     @classmethod
     def of(cls, plan: SplitPlan) -> "Pieces":
-        """Those of a network that is cut by `plan`, without what is not trained."""
-        cells = [cell for stage in plan.stages for cell in stage.cells]
-        whole = {f"{cell.name}.{name}": shape for cell in cells for name, shape in _trained(cell).items()}
+        """Build the parameter slices of each rank from a model-parallel `plan`. Frozen parameters are omitted."""
+        layers = [layer for stage in plan.stages for layer in stage.cells]
+        shapes = {
+            f"{layer.name}.{name}": shape for layer in layers for name, shape in _get_trainable_shapes(layer).items()
+        }
         ranks = (
-            tuple(piece for cell in cells if cell.is_of(rank) for piece in _pieces(cell, rank))
+            tuple(piece for layer in layers if layer.is_of(rank) for piece in _list_slices(layer, rank))
             for rank in range(plan.ranks)
         )
-        return cls(whole, tuple(ranks))
+        return cls(shapes, tuple(ranks))
 
-    def cut(self, rank: int, whole: Tensor) -> Tensor:
-        """What `rank` has of a vector [P] over all parameters of the whole."""
-        views = self._views(whole)
+    def cut(self, rank: int, full: Tensor) -> Tensor:
+        """Return the flat shard of `rank` from the full parameter vector `full` [P]."""
+        views = self._split_into_views(full)
         return torch.cat([piece.of(views[piece.name]).reshape(-1) for piece in self.ranks[rank]])
 
     @property
     def length(self) -> int:
-        """P, how many numbers there are in all."""
+        """Total number of elements P in the full parameter vector."""
         return sum(shape.numel() for shape in self.whole.values())
 
-    def gathered(self, comm: Communicator, part: Tensor, room: Room = torch.empty) -> Tensor | None:
-        """The vector [P] of which every rank has its `part`, in memory from `room`, on the first; None elsewhere."""
-        whole = None if comm.rank else room(self.length, dtype=part.dtype)
-        self.gather(comm, part, whole)
-        return whole
+    def gathered(self, comm: Communicator, part: Tensor, allocate: Room = torch.empty) -> Tensor | None:
+        """Gather every rank's `part` into a newly allocated full vector [P]. Return it on rank 0, None elsewhere."""
+        full = None if comm.rank else allocate(self.length, dtype=part.dtype)
+        self.gather(comm, part, full)
+        return full
 
-    def gather(self, comm: Communicator, part: Tensor, whole: Tensor | None) -> None:
-        """Bring every rank's `part` into `whole` [P], which the first one has. Piece by piece, to spare memory."""
-        if whole is None:
-            for values in torch.split(part, self._sizes(comm.rank)):
+    def gather(self, comm: Communicator, part: Tensor, full: Tensor | None) -> None:
+        """Gather every rank's `part` into `full` [P] on rank 0, one slice at a time to save memory.
+
+        The other ranks pass `full=None`.
+        """
+        if full is None:
+            for values in torch.split(part, self._count_slice_elements(comm.rank)):
                 comm.send(values, 0, TAG)
             return
-        views = self._views(whole)
-        own = torch.split(part, self._sizes(0))
+        views = self._split_into_views(full)
+        local_slices = torch.split(part, self._count_slice_elements(0))
         for rank, pieces in enumerate(self.ranks):
-            for number, piece in enumerate(pieces):
+            for index, piece in enumerate(pieces):
                 target = piece.of(views[piece.name])
                 if rank and target.is_contiguous():
                     comm.recv(target, rank, TAG)
                     continue
-                values = torch.empty(target.numel(), dtype=whole.dtype) if rank else own[number]
+                values = torch.empty(target.numel(), dtype=full.dtype) if rank else local_slices[index]
                 if rank:
                     comm.recv(values, rank, TAG)
                 target.copy_(values.view_as(target))
 
-    def _sizes(self, rank: int) -> list[int]:
+    def _count_slice_elements(self, rank: int) -> list[int]:
         return [
-            self.whole[piece.name].numel() // max(1, _along(self.whole[piece.name], piece.axis)) * piece.length
+            self.whole[piece.name].numel()
+            // max(1, _get_axis_length(self.whole[piece.name], piece.axis))
+            * piece.length
             for piece in self.ranks[rank]
         ]
 
-    def _views(self, whole: Tensor) -> dict[str, Tensor]:
-        parts = torch.split(whole, [shape.numel() for shape in self.whole.values()])
+    def _split_into_views(self, full: Tensor) -> dict[str, Tensor]:
+        parts = torch.split(full, [shape.numel() for shape in self.whole.values()])
         return {name: part.view(shape) for part, (name, shape) in zip(parts, self.whole.items(), strict=True)}
 
 
-def _along(shape: torch.Size, axis: int) -> int:
+def _get_axis_length(shape: torch.Size, axis: int) -> int:
     return shape[axis] if shape else 1
 
 
-def _trained(cell: Cell) -> dict[str, torch.Size]:
-    return {name: parameter.shape for name, parameter in cell.module.named_parameters() if parameter.requires_grad}
+def _get_trainable_shapes(layer: Cell) -> dict[str, torch.Size]:
+    return {name: parameter.shape for name, parameter in layer.module.named_parameters() if parameter.requires_grad}
 
 
-def _pieces(cell: Cell, rank: int) -> Sequence[Piece]:
-    cut = cell.way.pieces(*cell.intervals[rank]) if cell.way else {}
+def _list_slices(layer: Cell, rank: int) -> Sequence[Piece]:
+    slices = layer.way.pieces(*layer.intervals[rank]) if layer.way else {}
     return [
-        Piece(f"{cell.name}.{name}", *cut.get(name, (0, 0, shape[0] if shape else 1)), cell.shared and name not in cut)
-        for name, shape in _trained(cell).items()
+        Piece(
+            f"{layer.name}.{name}",
+            *slices.get(name, (0, 0, shape[0] if shape else 1)),
+            layer.shared and name not in slices,
+        )
+        for name, shape in _get_trainable_shapes(layer).items()
     ]

@@ -1,9 +1,12 @@
-"""Who computes what of a network: its layers in stages, between which the ranks exchange what they have.
+"""Planning of model parallelism: grouping a network's layers into stages and assigning them to ranks.
 
-units      Each rank computes some units of every layer, and asks for all of those below. Of pictures it computes some
-           rows, and only those at the cuts are exchanged.
-layers     Each has layers of its own, one rank after another.
-examples   Each takes some examples through the convolutions; fully connected layers are cut by units (Krizhevsky 2014).
+Ranks exchange activations only between stages. There are three schemes, listed with their stored names:
+
+- Tensor parallelism ("units"): each rank computes some units of every layer and receives all inputs of the layer. For
+  images, it computes some rows and exchanges only the boundary rows.
+- Pipeline parallelism ("layers"): each rank computes a run of consecutive layers.
+- Hybrid parallelism ("examples"): convolutions are data parallel, and fully connected layers are tensor parallel
+  (Krizhevsky 2014).
 """
 
 import math
@@ -24,16 +27,16 @@ from anabranch.utils.imports import raised
 
 @dataclass(frozen=True, eq=False)
 class Cell:
-    """One layer of a network.
+    """One layer of a network and its assignment to ranks.
 
     Attributes:
-        number: in the network, from the inputs on.
-        name: in the network.
-        module: the whole layer; it may be an outline, without values.
-        above: the shape of its outputs, of one example.
-        way: how it is computed in parts; None: whoever computes it has all of it.
-        intervals: of its outputs, by rank; where it is not cut, all or nothing.
-        shared: whether ranks have copies of the same parameters.
+        number: Index of the layer, counted from the input.
+        name: Name of the layer in the network.
+        module: Unsharded layer, which may be on the meta device.
+        above: Output shape for one example.
+        way: Sharding scheme of the layer, or None if each rank that computes it holds all of it.
+        intervals: Output range of each rank. For an unsharded layer, an empty range means that the rank skips it.
+        shared: Whether some of the layer's parameters are replicated across ranks.
     """
 
     number: int
@@ -45,52 +48,56 @@ class Cell:
     shared: bool = False
 
     def is_of(self, rank: int) -> bool:
-        """Whether this rank computes any of it."""
+        """Return whether `rank` computes any part of this layer."""
         start, stop = self.intervals[rank]
         return start < stop
 
 
 def cells_of(network: nn.Module, inputs: Shape, option: str) -> Iterator[Cell]:
-    """The layers of `network` in their order, with the shapes of their outputs."""
-    found = list(leaves(network))
-    if not found:
+    """Yield the layers of `network` in order, with their output shapes. Error messages suggest changing `option`."""
+    layers = list(leaves(network))
+    if not layers:
         raise UsageError(
-            f"{type(network).__name__} is no sequence of layers, and so nobody knows what its parts are: give a "
+            f"Cannot partition {type(network).__name__}, because it is not a plain sequence of layers. Pass a "
             "torch.nn.Sequential without hooks."
         )
     parameter, shape = next(network.parameters(), torch.empty(0)), inputs
-    for number, (name, module) in enumerate(found):
+    for number, (name, module) in enumerate(layers):
         dtype = torch.int64 if isinstance(module, nn.Embedding | nn.EmbeddingBag) else parameter.dtype
         zeros = parameter.new_zeros((1, *shape), dtype=dtype)
-        shape = _known_shape(module, shape) or _found_shape(name, module, zeros, option)
+        shape = _infer_output_shape(module, shape) or _probe_output_shape(name, module, zeros, option)
         yield Cell(number, name, module, shape)
 
 
-def _known_shape(module: nn.Module, inputs: Shape) -> Shape | None:
-    """Of what usual layers make of an example; to ask outlines, torch would first import its compiler, for a second."""
+def _infer_output_shape(module: nn.Module, inputs: Shape) -> Shape | None:
+    """Return the output shape of an elementwise or linear layer without running it, or None for other layers.
+
+    Running a layer on the meta device makes torch import its compiler, which takes about a second.
+    """
     if type(module) in ON_EACH_VALUE:
         return inputs
     return (module.out_features,) if type(module) is nn.Linear and inputs == (module.in_features,) else None
 
 
-def _found_shape(name: str, module: nn.Module, x: Tensor, option: str) -> Shape:
-    """Of what `module` makes of an example."""
-    what = f"layer {name}, {type(module).__name__}, given {list(x.shape)} zeros,"
+def _probe_output_shape(name: str, module: nn.Module, x: Tensor, option: str) -> Shape:
+    """Run `module` on `x` and return its output shape for one example."""
+    subject = f"Layer {name} ({type(module).__name__}), called with zeros of shape {list(x.shape)},"
     try:
         with evaluating(module), torch.no_grad():
-            found: object = module(x)
-    except Exception as error:  # a user's code may raise anything
-        raise raised(what, error) from error
-    if isinstance(found, Tensor) and found.dim() > 1 and len(found) == len(x):
-        return tuple(found.shape[1:])
-    made = list(found.shape) if isinstance(found, Tensor) else type(found).__name__
+            outputs: object = module(x)
+    except Exception as error:  # User code may raise anything.
+        raise raised(subject, error) from error
+    if isinstance(outputs, Tensor) and outputs.dim() > 1 and len(outputs) == len(x):
+        return tuple(outputs.shape[1:])
+    description = list(outputs.shape) if isinstance(outputs, Tensor) else type(outputs).__name__
     raise UsageError(
-        f"{what} makes {made}, but the parts of a network exchange tensors [examples, units, …]: {fewer(option, 1)}."
+        f"{subject} returned {description}, but a partitioned network needs tensors of shape [batch, units, …]. "
+        f"Change the layer, or {fewer(option, 1)}."
     )
 
 
 def leaves(module: nn.Module, name: str = "") -> Iterator[tuple[str, nn.Module]]:
-    """The layers of a sequence, which may have sequences in it, with their names; one that stands twice comes twice."""
+    """Yield (name, layer) for each layer of a possibly nested `nn.Sequential`. A reused layer is yielded each time."""
     if isinstance(module, nn.Sequential) and type(module).forward is nn.Sequential.forward and not hooked(module):
         for key, child in zip(module._modules, module, strict=True):
             yield from leaves(child, f"{name}.{key}" if name else key)
@@ -98,40 +105,40 @@ def leaves(module: nn.Module, name: str = "") -> Iterator[tuple[str, nn.Module]]
         yield name, module
 
 
-def check_own(cells: Sequence[Cell], option: str) -> None:
-    """Refuse tensors that several layers have, or that have hooks: parts train copies, each its own."""
+def check_own(layers: Sequence[Cell], option: str) -> None:
+    """Raise UsageError if layers share tensors or have gradient hooks, because each shard trains a separate copy."""
     owners = dict[int, str]()
-    for cell in cells:
-        if any(map(hooked_weights, cell.module.modules())):
+    for layer in layers:
+        if any(map(hooked_weights, layer.module.modules())):
             raise UsageError(
-                f"weights of layer {cell.name}, {type(cell.module).__name__}, have hooks, which the parts of a network "
-                f"would not call: {fewer(option, 1)}."
+                f"The weights of layer {layer.name} ({type(layer.module).__name__}) have hooks, which a partitioned "
+                f"network would not call. Remove the hooks, or {fewer(option, 1)}."
             )
-        for tensor in (*cell.module.parameters(), *cell.module.buffers()):
-            if (other := owners.setdefault(id(tensor), cell.name)) != cell.name:
+        for tensor in (*layer.module.parameters(), *layer.module.buffers()):
+            if (other := owners.setdefault(id(tensor), layer.name)) != layer.name:
                 raise UsageError(
-                    f"layer {cell.name}, {type(cell.module).__name__}, has the weights of layer {other}, and parts of "
-                    f"a network share none: give it weights of its own, or {fewer(option, 1)}."
+                    f"Layer {layer.name} ({type(layer.module).__name__}) shares weights with layer {other}, which a "
+                    f"partitioned network does not support. Untie the weights, or {fewer(option, 1)}."
                 )
 
 
 def fewer(option: str, ranks: int) -> str:
-    """The remedy for more than so many `ranks`."""
+    """Return the error message fragment that advises setting `option` to at most `ranks`."""
     return f"use {flag(option)} {ranks} or less" if ranks > 1 else f"use {flag(option)} 1"
 
 
-def learns(cell: Cell) -> bool:
-    """Whether it has weights that are trained."""
-    return any(parameter.requires_grad for parameter in cell.module.parameters())
+def learns(layer: Cell) -> bool:
+    """Return whether the layer has trainable parameters."""
+    return any(parameter.requires_grad for parameter in layer.module.parameters())
 
 
-def work_of(cell: Cell) -> int:
-    """What it is to compute `cell`, in comparison with others."""
-    weights = sum(p.numel() for p in cell.module.parameters())
-    places = 1
-    if isinstance(cell.module, nn.Conv2d):
-        places = cell.above[1] * cell.above[2]
-    return weights * places
+def work_of(layer: Cell) -> int:
+    """Estimate a layer's relative compute cost: its parameter count, times its output positions for a convolution."""
+    weights = sum(p.numel() for p in layer.module.parameters())
+    positions = 1
+    if isinstance(layer.module, nn.Conv2d):
+        positions = layer.above[1] * layer.above[2]
+    return weights * positions
 
 
 Cut = Literal["units", "layers", "examples"]
@@ -141,12 +148,12 @@ _RESHAPING = (nn.Flatten, nn.Unflatten)
 
 @dataclass(frozen=True, eq=False)
 class Stage:
-    """Layers that a rank computes without asking others for anything.
+    """Consecutive layers that ranks compute without communication.
 
     Attributes:
-        wanted: of the inputs.
-        held: of the outputs.
-        cells: the layers.
+        wanted: Slice of the inputs that each rank needs.
+        held: Slice of the outputs that each rank computes.
+        cells: Layers of the stage.
     """
 
     wanted: Layout
@@ -156,14 +163,14 @@ class Stage:
 
 @dataclass(frozen=True, eq=False)
 class SplitPlan:
-    """A network as it is cut.
+    """Assignment of a network's layers to the ranks of one model-parallel replica.
 
     Attributes:
-        ranks: of each replica.
-        cut: by what.
-        inputs: the shape of an example.
-        data: layers before the first stage, which every rank applies to all examples.
-        stages: in their order.
+        ranks: Number of ranks per replica.
+        cut: Kind of parallelism: "units" (tensor), "layers" (pipeline) or "examples" (hybrid).
+        inputs: Input shape of one example.
+        data: Parameter-free layers before the first stage, which every rank applies to the whole batch.
+        stages: Stages in forward order.
     """
 
     ranks: int
@@ -175,175 +182,184 @@ class SplitPlan:
     @property
     def cells(self) -> list[Cell]:
         """All layers, in the network's order."""
-        found = [*self.data, *(cell for stage in self.stages for cell in stage.cells)]
-        return sorted(found, key=lambda cell: cell.number)
+        layers = [*self.data, *(layer for stage in self.stages for layer in stage.cells)]
+        return sorted(layers, key=lambda layer: layer.number)
 
     @property
     def outputs(self) -> Layout:
-        """Of the network, as they are held."""
+        """Layout of the network's outputs across the ranks."""
         return self.stages[-1].held
 
     @property
     def lookers(self) -> list[bool]:
-        """Which ranks see all outputs, and so the loss: those that compute some."""
+        """One flag per rank that is true if the rank computes some outputs, and so gathers them all for the loss."""
         return [start < stop for start, stop in self.outputs.intervals]
 
 
 def plan(
     network: nn.Module, inputs: Shape, ranks: int, cut: Cut = "units", step: int = 1, *, alike: bool = False
 ) -> SplitPlan:
-    """How `network` is cut among so many ranks.
+    """Partition `network` over `ranks` ranks and return the model-parallel plan.
 
     Args:
-        network: a sequence of layers; it may be an outline.
-        inputs: the shape of an example.
-        ranks: of each replica.
-        cut: by what.
-        step: units that are not parted.
-        alike: whether layers count alike where ranks have some of their own, whatever their work.
+        network: Sequence of layers, which may be on the meta device.
+        inputs: Input shape of one example.
+        ranks: Number of ranks per replica.
+        cut: Kind of parallelism: "units" (tensor), "layers" (pipeline) or "examples" (hybrid).
+        step: Number of consecutive units that must stay on the same rank.
+        alike: Whether to balance pipeline stages by their number of layers instead of their compute cost.
     """
     option = "parts" if alike else "split"
-    cells = list(cells_of(network, inputs, option))
-    if not any(map(learns, cells)):
-        raise UsageError("the network has no layers with weights to train, so that there is nothing to share out.")
-    check_own(cells, option)
-    owners = _owners(cells, ranks, option, alike=alike) if cut == "layers" else []
-    data, stages, waiting = list[Cell](), list[Stage](), list[Cell]()
-    below = inputs
-    for cell in cells:
-        if isinstance(cell.module, _RESHAPING) and not hooked(cell.module):
-            (waiting if stages else data).append(cell)
-        elif type(cell.module) in ON_EACH_VALUE and not hooked(cell.module):
-            if stages:  # before what only reshapes, as well as behind it
+    layers = list(cells_of(network, inputs, option))
+    if not any(map(learns, layers)):
+        raise UsageError("Cannot partition a network that has no trainable parameters. Unfreeze at least one layer.")
+    check_own(layers, option)
+    owners = _assign_pipeline_ranks(layers, ranks, option, alike=alike) if cut == "layers" else []
+    data, stages, reshapes = list[Cell](), list[Stage](), list[Cell]()
+    input_shape = inputs
+    for layer in layers:
+        if isinstance(layer.module, _RESHAPING) and not hooked(layer.module):
+            (reshapes if stages else data).append(layer)
+        elif type(layer.module) in ON_EACH_VALUE and not hooked(layer.module):
+            if stages:  # An elementwise layer commutes with reshaping, so it can join the previous stage.
                 last = stages[-1]
-                cell = replace(cell, intervals=last.cells[-1].intervals)
-                stages[-1] = replace(last, cells=(*last.cells, cell))
+                layer = replace(layer, intervals=last.cells[-1].intervals)
+                stages[-1] = replace(last, cells=(*last.cells, layer))
             else:
-                data.append(cell)
+                data.append(layer)
         else:
-            stages = _joined(stages, _stage(cell, below, ranks, cut, owners, step), waiting)
-            waiting = []
-        below = cell.above
-    if waiting:
-        stages = _joined(stages, _of_one(waiting, stages[-1].held.shape, ranks, owners[-1] if owners else 0), [])
-    found = SplitPlan(ranks, cut, inputs, tuple(data), tuple(stages))
+            stages = _append_stage(stages, _build_stage(layer, input_shape, ranks, cut, owners, step), reshapes)
+            reshapes = []
+        input_shape = layer.above
+    if reshapes:
+        stages = _append_stage(
+            stages, _build_single_rank_stage(reshapes, stages[-1].held.shape, ranks, owners[-1] if owners else 0), []
+        )
+    result = SplitPlan(ranks, cut, inputs, tuple(data), tuple(stages))
     if idle := sum(
-        not any(cell.is_of(rank) and learns(cell) for cell in found.cells[len(data) :]) for rank in range(ranks)
+        not any(layer.is_of(rank) and learns(layer) for layer in result.cells[len(data) :]) for rank in range(ranks)
     ):
         raise UsageError(
-            f"the network has too few units for {ranks} ranks, of which {idle} would have nothing to train: "
-            f"{fewer('split', ranks - idle)}."
+            f"The network has too few units for {ranks} ranks, so {idle} of them would have nothing to train. "
+            f"Enlarge the network, or {fewer('split', ranks - idle)}."
         )
-    return found
+    return result
 
 
-def _stage(cell: Cell, below: Shape, ranks: int, cut: Cut, owners: Sequence[int], step: int) -> Stage:
-    """One of `cell` alone, whose inputs have the shape `below`."""
+def _build_stage(layer: Cell, input_shape: Shape, ranks: int, cut: Cut, owners: Sequence[int], step: int) -> Stage:
+    """Build a stage that contains only `layer`."""
     if owners:
-        return _of_one([cell], below, ranks, owners[cell.number])
-    if any(map(hooked, cell.module.modules())):
+        return _build_single_rank_stage([layer], input_shape, ranks, owners[layer.number])
+    if any(map(hooked, layer.module.modules())):
         raise UsageError(
-            f"layer {cell.name}, {type(cell.module).__name__}, has hooks, which would see a part of it: use "
-            f"{flag('cut')} layers, which leaves layers whole."
+            f"Layer {layer.name} ({type(layer.module).__name__}) has hooks, which would see only one shard. Use "
+            f"{flag('cut', 'layers')}, which does not shard layers."
         )
-    if cut == "examples" and is_picture(below) and is_picture(cell.above):
-        _check_apart(cell)
+    if cut == "examples" and is_picture(input_shape) and is_picture(layer.above):
+        _reject_batch_norm(layer)
         shares = tuple((rank, rank + 1) for rank in range(ranks))
-        cell = replace(cell, intervals=shares, shared=True)
-        return Stage(Layout(below, EXAMPLES, shares), Layout(cell.above, EXAMPLES, shares), (cell,))
-    way = by_rows(cell.module, below)
-    if way is None or (cell.above[1] < ranks and work_of(cell)):
-        way = by_units(cell.module, below) or way
-    if way is None:
+        layer = replace(layer, intervals=shares, shared=True)
+        return Stage(Layout(input_shape, EXAMPLES, shares), Layout(layer.above, EXAMPLES, shares), (layer,))
+    sharding = by_rows(layer.module, input_shape)
+    if sharding is None or (layer.above[1] < ranks and work_of(layer)):
+        sharding = by_units(layer.module, input_shape) or sharding
+    if sharding is None:
         raise UsageError(
-            f"layer {cell.name}, {type(cell.module).__name__}, cannot be computed in parts: use {flag('cut')} layers, "
-            "which leaves layers whole, or give it the methods of anabranch.models.parallel.layers.Divisible."
+            f"Layer {layer.name} ({type(layer.module).__name__}) cannot be sharded. Use {flag('cut', 'layers')}, "
+            "or implement anabranch.models.parallel.layers.Divisible in the layer."
         )
-    axis = way.cut_axis
-    held = Layout(cell.above, axis, evenly(cell.above[axis - 1], ranks, step if axis == UNITS else 1))
-    needs = [way.needs(*interval) if interval[0] < interval[1] else (0, 0) for interval in held.intervals]
+    axis = sharding.cut_axis
+    held = Layout(layer.above, axis, evenly(layer.above[axis - 1], ranks, step if axis == UNITS else 1))
+    needs = [sharding.needs(*interval) if interval[0] < interval[1] else (0, 0) for interval in held.intervals]
     if None in needs:
-        wanted = _whole(below, [start < stop for start, stop in held.intervals])
+        wanted = _make_unsharded_layout(input_shape, [start < stop for start, stop in held.intervals])
     else:
-        wanted = Layout(below, axis, tuple(one or (0, 0) for one in needs))
-    pieces = way.pieces(*held.intervals[0])
-    shared = any(name not in pieces for name, _ in cell.module.named_parameters())
+        wanted = Layout(input_shape, axis, tuple(needed or (0, 0) for needed in needs))
+    pieces = sharding.pieces(*held.intervals[0])
+    shared = any(name not in pieces for name, _ in layer.module.named_parameters())
     if shared and not all(start < stop for start, stop in held.intervals):
-        places = cell.above[axis - 1]
+        length = layer.above[axis - 1]
         raise UsageError(
-            f"layer {cell.name} has {places} places for {ranks} ranks: {fewer('split', places)}, or {flag('cut')} "
-            "layers."
+            f"Layer {layer.name} has only {length} output rows or units to divide over {ranks} ranks. "
+            f"Switch to {flag('cut', 'layers')}, or {fewer('split', length)}."
         )
-    return Stage(wanted, held, (replace(cell, way=way, intervals=held.intervals, shared=shared),))
+    return Stage(wanted, held, (replace(layer, way=sharding, intervals=held.intervals, shared=shared),))
 
 
-def _of_one(cells: Sequence[Cell], below: Shape, ranks: int, owner: int) -> Stage:
-    """A stage that one rank computes alone."""
-    mine = [rank == owner for rank in range(ranks)]
-    own = tuple(replace(cell, intervals=given_to(1, mine)) for cell in cells)
-    return Stage(_whole(below, mine), _whole(own[-1].above, mine), own)
+def _build_single_rank_stage(layers: Sequence[Cell], input_shape: Shape, ranks: int, owner: int) -> Stage:
+    """Build a stage that only the rank `owner` computes."""
+    is_owner = [rank == owner for rank in range(ranks)]
+    assigned = tuple(replace(layer, intervals=given_to(1, is_owner)) for layer in layers)
+    return Stage(
+        _make_unsharded_layout(input_shape, is_owner), _make_unsharded_layout(assigned[-1].above, is_owner), assigned
+    )
 
 
-def _joined(stages: list[Stage], made: Stage, waiting: Sequence[Cell]) -> list[Stage]:
-    """`stages` with `made` behind them, and with the cells between, which only reshape.
+def _append_stage(stages: list[Stage], new_stage: Stage, reshapes: Sequence[Cell]) -> list[Stage]:
+    """Return `stages` followed by the pending reshape layers and `new_stage`.
 
-    Where each rank has what it wants already, `made` goes into the last stage.
+    The new stage is merged into the last one if every rank already holds the inputs that it needs.
     """
-    if waiting:
-        before = stages[-1].held.shape
-        if wanted := _reshaped(made.wanted, before):
-            reshaping = tuple(replace(cell, intervals=made.cells[0].intervals) for cell in waiting)
-            made = replace(made, wanted=wanted, cells=(*reshaping, *made.cells))
+    if reshapes:
+        input_shape = stages[-1].held.shape
+        if wanted := _reshape_layout(new_stage.wanted, input_shape):
+            reshaping = tuple(replace(layer, intervals=new_stage.cells[0].intervals) for layer in reshapes)
+            new_stage = replace(new_stage, wanted=wanted, cells=(*reshaping, *new_stage.cells))
         else:
-            stages = _joined(stages, _of_one(waiting, before, len(made.held.intervals), 0), [])
-    if stages and made.wanted == stages[-1].held:
+            stages = _append_stage(
+                stages, _build_single_rank_stage(reshapes, input_shape, len(new_stage.held.intervals), 0), []
+            )
+    if stages and new_stage.wanted == stages[-1].held:
         *before_last, last = stages
-        return [*before_last, replace(last, held=made.held, cells=(*last.cells, *made.cells))]
-    return [*stages, made]
+        return [*before_last, replace(last, held=new_stage.held, cells=(*last.cells, *new_stage.cells))]
+    return [*stages, new_stage]
 
 
-def _reshaped(wanted: Layout, shape: Shape) -> Layout | None:
-    """The same values where an example has another `shape`; None where they are no interval of it."""
+def _reshape_layout(wanted: Layout, shape: Shape) -> Layout | None:
+    """Return the layout that selects the same values for examples of `shape`, or None if there is no such layout."""
     if wanted.axis == EXAMPLES:
         return replace(wanted, shape=shape)
-    everything = 0, wanted.shape[wanted.axis - 1]
-    if all(interval in ((0, 0), everything) for interval in wanted.intervals):
-        return _whole(shape, [interval == everything for interval in wanted.intervals])
+    full_range = 0, wanted.shape[wanted.axis - 1]
+    if all(interval in ((0, 0), full_range) for interval in wanted.intervals):
+        return _make_unsharded_layout(shape, [interval == full_range for interval in wanted.intervals])
     return None
 
 
-def _whole(shape: Shape, has: Sequence[bool]) -> Layout:
-    return Layout(shape, UNITS, given_to(shape[0], has))
+def _make_unsharded_layout(shape: Shape, selected: Sequence[bool]) -> Layout:
+    return Layout(shape, UNITS, given_to(shape[0], selected))
 
 
-def _check_apart(cell: Cell) -> None:
-    """Refuse what looks at all examples of a minibatch."""
-    if isinstance(cell.module, nn.modules.batchnorm._BatchNorm):
+def _reject_batch_norm(layer: Cell) -> None:
+    """Raise UsageError for batch normalization, which cannot run on a part of the batch."""
+    if isinstance(layer.module, nn.modules.batchnorm._BatchNorm):
         raise UsageError(
-            f"layer {cell.name}, {type(cell.module).__name__}, needs all examples at once: use {flag('cut')} layers."
+            f"Layer {layer.name} ({type(layer.module).__name__}) needs the whole batch, which hybrid parallelism "
+            f"splits across ranks. Use {flag('cut', 'layers')}."
         )
 
 
-def _owners(cells: Sequence[Cell], ranks: int, option: str, *, alike: bool) -> list[int]:
-    """Who computes each layer: neighbours the same rank, so that the one with the most has as little as can be."""
-    trained = [cell.number for cell in cells if learns(cell)]
+def _assign_pipeline_ranks(layers: Sequence[Cell], ranks: int, option: str, *, alike: bool) -> list[int]:
+    """Return the pipeline rank of each layer, choosing consecutive runs that minimize the largest cost per rank."""
+    trained = [layer.number for layer in layers if learns(layer)]
     if len(trained) < ranks:
-        otherwise = "" if option == "parts" else f", or {flag('cut')} units"
-        kind = "weights" if len(trained) == sum(work_of(cell) > 0 for cell in cells) else "trained weights"
+        alternative = "" if option == "parts" else f", or switch to {flag('cut', 'units')}"
+        kind = "weights" if len(trained) == sum(work_of(layer) > 0 for layer in layers) else "trainable weights"
         raise UsageError(
-            f"the network has {len(trained)} layers with {kind} for {ranks} ranks: "
-            f"{fewer(option, len(trained))}{otherwise}."
+            f"Each of the {ranks} ranks needs a layer with {kind}, but the network has only {len(trained)}. "
+            f"Add layers, or {fewer(option, len(trained))}{alternative}."
         )
-    works = [min(work_of(cell), 1) if alike else work_of(cell) for cell in cells]
-    before = [0, *accumulate(works)]
-    sums = [0, *(before[number] for number in trained[1:]), before[-1]]  # each has what follows it, too
-    best: dict[int, tuple[int, tuple[int, ...]]] = {0: (0, ())}  # by layers so far: the most of one rank, and the cuts
+    costs = [min(work_of(layer), 1) if alike else work_of(layer) for layer in layers]
+    cumulative = [0, *accumulate(costs)]
+    # Each trainable layer stays on the same rank as the non-trainable layers that follow it.
+    sums = [0, *(cumulative[number] for number in trained[1:]), cumulative[-1]]
+    # This maps the number of trainable layers assigned so far to the largest cost per rank and the stage boundaries.
+    best: dict[int, tuple[int, tuple[int, ...]]] = {0: (0, ())}
     for rank in range(ranks):
         ends = range(rank + 1, len(trained) - (ranks - rank - 1) + 1)
         best = {
             end: min(
-                (max(most, sums[end] - sums[start]), (*cuts, end))
-                for start, (most, cuts) in best.items()
+                (max(max_cost, sums[end] - sums[start]), (*cuts, end))
+                for start, (max_cost, cuts) in best.items()
                 if start < end
             )
             for end in ends
@@ -351,19 +367,20 @@ def _owners(cells: Sequence[Cell], ranks: int, option: str, *, alike: bool) -> l
     cuts = best[len(trained)][1]
     owners, first = [], 0
     for rank, (_, end) in enumerate(pairwise((0, *cuts))):
-        last = trained[end] if end < len(trained) else len(works)
+        last = trained[end] if end < len(trained) else len(costs)
         owners += [rank] * (last - first)
         first = last
     return owners
 
 
 class Work(NamedTuple):
-    """For one example of the replica's minibatch, which may be shared out.
+    """Compute cost of one stage on one rank, per example of the replica's minibatch.
 
     Attributes:
-        ahead: FLOP of the products on the way up.
-        back: on the way back, where each layer has two for one; but nothing goes on below the lowest.
-        units: whose activity is computed.
+        ahead: Matmul FLOPs of the forward pass.
+        back: Matmul FLOPs of the backward pass. This is twice the forward count, except in the first layer, which needs
+            no input gradient.
+        units: Number of activations computed.
     """
 
     ahead: float
@@ -372,46 +389,57 @@ class Work(NamedTuple):
 
 
 def work(plan: SplitPlan, rank: int) -> list[Work]:
-    """Of each stage those parts that `rank` computes."""
-    lowest = next(cell for cell in plan.stages[0].cells if _names(cell, rank) or not cell.is_of(rank))
-    return [_of_stage(stage, rank, lowest) for stage in plan.stages]
+    """Return the compute cost of each stage on `rank`."""
+    lowest = next(
+        layer for layer in plan.stages[0].cells if _list_parameter_names(layer, rank) or not layer.is_of(rank)
+    )
+    return [_compute_stage_cost(stage, rank, lowest) for stage in plan.stages]
 
 
-def _of_stage(stage: Stage, rank: int, lowest: Cell) -> Work:
-    parts = [(cell, *_of(cell, stage, rank)) for cell in stage.cells if cell.is_of(rank)]
+def _compute_stage_cost(stage: Stage, rank: int, lowest: Cell) -> Work:
+    parts = [(layer, *_compute_layer_cost(layer, stage, rank)) for layer in stage.cells if layer.is_of(rank)]
     return Work(
         sum(flop for _, flop, _ in parts),
-        sum(flop if cell is lowest else 2 * flop for cell, flop, _ in parts),
+        sum(flop if layer is lowest else 2 * flop for layer, flop, _ in parts),
         sum(units for _, _, units in parts),
     )
 
 
 def parameters(plan: SplitPlan, rank: int) -> int:
-    """How many `rank` has."""
-    return sum(_size(cell, name, rank) for stage in plan.stages for cell in stage.cells for name in _names(cell, rank))
+    """Return the number of parameter elements that `rank` holds."""
+    return sum(
+        _count_shard_elements(layer, name, rank)
+        for stage in plan.stages
+        for layer in stage.cells
+        for name in _list_parameter_names(layer, rank)
+    )
 
 
-def _of(cell: Cell, stage: Stage, rank: int) -> tuple[float, float]:
-    """FLOP on the way up, and units."""
-    weights = sum(_size(cell, name, rank) for name in _names(cell, rank) if name.endswith("weight"))
-    places, shape = 1, list(cell.above)
-    start, stop = cell.intervals[rank]
-    share = (stop - start) / len(cell.intervals) if stage.held.axis == EXAMPLES else 1.0
-    if cell.way is not None:
-        shape[cell.way.cut_axis - 1] = stop - start
-    if isinstance(cell.module, nn.Conv2d):
-        places = math.prod(shape[1:])
-    return 2 * weights * places * share, math.prod(shape) * share
+def _compute_layer_cost(layer: Cell, stage: Stage, rank: int) -> tuple[float, float]:
+    """Return the forward FLOPs and the number of activations of one layer on `rank`, per example."""
+    weights = sum(
+        _count_shard_elements(layer, name, rank)
+        for name in _list_parameter_names(layer, rank)
+        if name.endswith("weight")
+    )
+    positions, shape = 1, list(layer.above)
+    start, stop = layer.intervals[rank]
+    share = (stop - start) / len(layer.intervals) if stage.held.axis == EXAMPLES else 1.0
+    if layer.way is not None:
+        shape[layer.way.cut_axis - 1] = stop - start
+    if isinstance(layer.module, nn.Conv2d):
+        positions = math.prod(shape[1:])
+    return 2 * weights * positions * share, math.prod(shape) * share
 
 
-def _names(cell: Cell, rank: int) -> list[str]:
-    return [name for name, _ in cell.module.named_parameters()] if cell.is_of(rank) else []
+def _list_parameter_names(layer: Cell, rank: int) -> list[str]:
+    return [name for name, _ in layer.module.named_parameters()] if layer.is_of(rank) else []
 
 
-def _size(cell: Cell, name: str, rank: int) -> int:
-    whole = cell.module.get_parameter(name)
-    cut = cell.way.pieces(*cell.intervals[rank]) if cell.way else {}
-    if name not in cut:
-        return whole.numel()
-    axis, start, stop = cut[name]
-    return whole.numel() // whole.shape[axis] * (stop - start)
+def _count_shard_elements(layer: Cell, name: str, rank: int) -> int:
+    parameter = layer.module.get_parameter(name)
+    slices = layer.way.pieces(*layer.intervals[rank]) if layer.way else {}
+    if name not in slices:
+        return parameter.numel()
+    axis, start, stop = slices[name]
+    return parameter.numel() // parameter.shape[axis] * (stop - start)

@@ -1,7 +1,8 @@
-"""A restricted Boltzmann machine whose hidden units are on several ranks.
+"""A restricted Boltzmann machine whose hidden units are sharded across ranks.
 
-Each has the weights of its own hidden units, and all have the visible ones: their input is the sum over all ranks, the
-one message of a step each way. Noise is drawn for the whole layer on every rank, of which each takes what is its own.
+Each rank holds the weights of its hidden units, and all ranks hold the visible units. The input to the visible units is
+summed over ranks, which is the only message of a Gibbs step. Every rank draws noise for the full hidden layer and uses
+its slice.
 """
 
 from torch import Tensor, nn
@@ -13,70 +14,70 @@ from anabranch.models.rbm import RBM
 
 
 class SplitRBM(RBM):
-    """One rank's part of `whole`. Its methods are collective.
+    """One rank's shard of a model-parallel RBM. Methods that combine hidden units from all ranks are collective.
 
     Args:
-        whole: of which this rank copies its part.
-        comm: of the replica's ranks.
+        rbm: Full RBM from which this rank copies its shard.
+        comm: Communicator of the ranks of one model replica.
     """
 
-    def __init__(self, whole: RBM, comm: Communicator) -> None:
+    def __init__(self, rbm: RBM, comm: Communicator) -> None:
         nn.Module.__init__(self)
-        hidden, intervals = whole.hidden, evenly(whole.hidden, comm.size, WORD)
+        hidden, intervals = rbm.hidden, evenly(rbm.hidden, comm.size, WORD)
         start, stop = intervals[comm.rank]
         self._own(
-            whole.weight[start:stop].clone(),
-            whole.visible_bias.clone(),
-            whole.hidden_bias[start:stop].clone(),
-            whole.units,
+            rbm.weight[start:stop].clone(),
+            rbm.visible_bias.clone(),
+            rbm.hidden_bias[start:stop].clone(),
+            rbm.units,
         )
         self.place, self._hidden, self.comm = (start, hidden - stop), hidden, comm
-        self._held = Layout((hidden,), UNITS, intervals)
-        self._everything = Layout((hidden,), UNITS, given_to(hidden, [True] * comm.size))
+        self._sharded_layout = Layout((hidden,), UNITS, intervals)
+        self._full_layout = Layout((hidden,), UNITS, given_to(hidden, [True] * comm.size))
         self.pieces = Pieces(
-            {name: parameter.shape for name, parameter in whole.named_parameters()},
+            {name: parameter.shape for name, parameter in rbm.named_parameters()},
             tuple(
                 (
                     Piece("weight", 0, *interval),
-                    Piece("visible_bias", 0, 0, whole.visible, shared=True),
+                    Piece("visible_bias", 0, 0, rbm.visible, shared=True),
                     Piece("hidden_bias", 0, *interval),
                 )
                 for interval in intervals
             ),
         )
-        self._exchange = Exchange(comm, self._held, self._everything)
+        self._exchange = Exchange(comm, self._sharded_layout, self._full_layout)
 
     @property
     def hidden(self) -> int:
-        """Number of hidden units on all ranks."""
+        """Total number of hidden units over all ranks."""
         return self._hidden
 
     def complete(self, x: Tensor) -> Tensor:
-        """The sum of `x` [batch, visible] over all ranks, in place."""
+        """Sum `x` [batch, visible] over all ranks in place, and return it."""
         self.comm.allreduce(x)
         return x
 
     def forward(self, v: Tensor, shift: Tensor | None = None) -> Tensor:
-        """As `RBM.forward`: the probabilities of all hidden units [batch, hidden], on every rank."""
-        own = super().forward(v, None if shift is None else self.own(shift))
-        found = self._exchange.window(own, len(v))
+        """Return the probabilities of all hidden units [batch, hidden] on every rank."""
+        local = super().forward(v, None if shift is None else self.own(shift))
+        probabilities = self._exchange.window(local, len(v))
         self._exchange.settle()
-        return found
+        return probabilities
 
     def visible_mean(self, h: Tensor) -> Tensor:
-        """As `RBM.visible_mean`, from all hidden units [batch, hidden]."""
-        found = self.complete(self.own(h) @ self.weight) + self.visible_bias
-        return found.sigmoid_() if self.units == "bernoulli" else found
+        """Return the mean of the visible units, given the states `h` [batch, hidden] of all hidden units."""
+        field = self.complete(self.own(h) @ self.weight) + self.visible_bias
+        return field.sigmoid_() if self.units == "bernoulli" else field
 
     def joined(self, states: Tensor) -> Tensor:
-        """Those of all hidden units [rows, hidden], on every rank, from those here; it takes no virtual time."""
-        exchange = Exchange(offstage(self.comm), self._held, self._everything)
-        found = exchange.window(states, len(states))
+        """Gather each rank's hidden `states` into a tensor [rows, hidden] on every rank, at no simulated cost."""
+        exchange = Exchange(offstage(self.comm), self._sharded_layout, self._full_layout)
+        gathered = exchange.window(states, len(states))
         exchange.settle()
-        return found
+        return gathered
 
     def own(self, states: Tensor) -> Tensor:
-        """Those of the hidden units that are here."""
+        """Return the columns of `states` [rows, hidden] that belong to this rank's hidden units."""
         return states[:, slice(*self._interval)]
 
     @property

@@ -1,8 +1,8 @@
-"""Teams that keep in step although each of them trains a part of its own, at its own pace.
+"""Lockstep execution of asynchronous strategies across the ranks of a model-parallel replica.
 
-An asynchronous strategy depends on chance: who comes first, what has arrived, how late it is. The ranks of a replica
-must all see the same, or one would compute a minibatch that another has not. So the first parts' team decides, and the
-others do as it did.
+Each model shard is trained by its own data-parallel group. An asynchronous strategy depends on timing, such as message
+order and staleness. All ranks of a replica must observe the same timing, or they would process different minibatches.
+The group of the first shard therefore decides, and the other groups follow.
 """
 
 from collections.abc import Callable, Iterator
@@ -16,17 +16,18 @@ from anabranch.comm.base import Communicator, Done, Op, Request, Window
 from anabranch.comm.wrappers import Around
 from anabranch.errors import PeerLost, ReceiveTimeout, Unsupported, flag
 
-_LATE, _LOST = -1, -2  # in place of a source
+_TIMED_OUT, _PEER_LOST = -1, -2  # Codes that are broadcast instead of a source rank.
 
 
 class Concerted(Around):
-    """`comm`, a team, whose ranks do as those of the first parts do.
+    """Communicator wrapper that makes all ranks of a model-parallel replica observe the same message timing.
 
-    A death is heard of when nobody is waited for in particular: a message to the dead is lost without a word.
+    The replica's first rank broadcasts each timing-dependent result. Rank failures are reported by any-source receives,
+    and a send to a failed rank is silently dropped.
 
     Args:
-        comm: of the team.
-        replica: the ranks that have the other parts.
+        comm: Communicator of the data-parallel group, whose ranks hold the same shard.
+        replica: Communicator of the ranks that hold the shards of this replica.
     """
 
     def __init__(self, comm: Communicator, replica: Communicator) -> None:
@@ -47,102 +48,97 @@ class Concerted(Around):
             self._comm.send(x, to, tag)
 
     def recv(self, out: Tensor, source: int | None = None, tag: int = 0, timeout: float | None = None) -> int:
-        """See `Communicator.recv`. From whom, and whether in time, is what the first part's rank has found."""
+        """Receive into `out` and return the sender. The replica's first rank decides the sender and any timeout."""
         if source is not None and timeout is None:
             return self._comm.recv(out, source, tag)
         lost = torch.zeros(self.size, dtype=torch.int64)
-        found = _LATE
+        sender = _TIMED_OUT
         if self._replica.rank == 0:
             try:
-                found = self._comm.recv(out, source, tag, timeout)
+                sender = self._comm.recv(out, source, tag, timeout)
             except ReceiveTimeout:
                 pass
             except PeerLost as error:
-                found = _LOST
+                sender = _PEER_LOST
                 lost[sorted(error.ranks)] = 1
-        found = int(self._told(torch.tensor([found])))
-        if found == _LOST:
-            raise PeerLost(cast(list[int], self._told(lost).nonzero().view(-1).tolist()))
-        if found == _LATE:
-            raise ReceiveTimeout(f"no message came within {timeout} seconds.")
-        return self._comm.recv(out, found, tag) if self._replica.rank else found
+        sender = int(self._broadcast_from_first(torch.tensor([sender])))
+        if sender == _PEER_LOST:
+            raise PeerLost(cast(list[int], self._broadcast_from_first(lost).nonzero().view(-1).tolist()))
+        if sender == _TIMED_OUT:
+            raise ReceiveTimeout(f"No message arrived within {timeout} seconds.")
+        return self._comm.recv(out, sender, tag) if self._replica.rank else sender
 
     def isend(self, x: Tensor, to: int, tag: int = 0) -> Request:
         try:
-            return _Concerted(self._comm.isend(x, to, tag), self._told)
+            return _LockstepRequest(self._comm.isend(x, to, tag), self._broadcast_from_first)
         except PeerLost:
             return Done()
 
     def irecv(self, out: Tensor, source: int, tag: int = 0) -> Request:
-        return _Concerted(self._comm.irecv(out, source, tag), self._told)
+        return _LockstepRequest(self._comm.irecv(out, source, tag), self._broadcast_from_first)
 
     def clock(self) -> float:
-        """See `Communicator.clock`: that of the first part's rank."""
-        return float(self._told(torch.tensor([self._comm.clock()], dtype=torch.float64)))
+        """Return the clock of the replica's first rank, in seconds."""
+        return float(self._broadcast_from_first(torch.tensor([self._comm.clock()], dtype=torch.float64)))
 
     def over_parts(self, sums: Tensor) -> Tensor:
-        with self._together():
+        with self._fail_with_replica():
             self._replica.allreduce(sums)
         return sums
 
     def shared(self, local: Tensor) -> AbstractContextManager[Tensor]:  # noqa: ARG002
-        """See `Communicator.shared`.
-
-        Raises:
-            Unsupported: nobody could keep the parts in step there.
-        """
-        raise _unserved()
+        """Raise Unsupported, because access to shared memory cannot be kept in lockstep across shards."""
+        raise _make_unsupported_error()
 
     def window(self, local: Tensor) -> AbstractContextManager[Window]:  # noqa: ARG002
-        """See `Communicator.window`.
-
-        Raises:
-            Unsupported: as of `shared`.
-        """
-        raise _unserved()
+        """Raise Unsupported, because one-sided access cannot be kept in lockstep across shards."""
+        raise _make_unsupported_error()
 
     def _wrap(self, comm: Communicator) -> Self:
         return type(self)(comm, self._replica)
 
-    def _told(self, x: Tensor) -> Tensor:
-        """`x` of the replica's first rank."""
-        with self._together():
+    def _broadcast_from_first(self, x: Tensor) -> Tensor:
+        """Overwrite `x` with the value from the replica's first rank, and return it."""
+        with self._fail_with_replica():
             self._replica.broadcast(x, root=0)
         return x
 
     @contextmanager
-    def _together(self) -> Iterator[None]:
-        """While it lasts a death in the replica counts as that of this rank, which is nothing without the others."""
+    def _fail_with_replica(self) -> Iterator[None]:
+        """Report the failure of any rank in the replica as a failure of this rank, which cannot continue alone."""
         try:
             yield
         except PeerLost as lost:
             raise PeerLost([self.rank]) from lost
 
 
-class _Concerted:
-    """A request that is done when that of the replica's first rank is."""
+class _LockstepRequest:
+    """A request that completes when the matching request of the replica's first rank completes."""
 
-    def __init__(self, request: Request, told: Callable[[Tensor], Tensor]) -> None:
-        self._request, self._told, self._over = request, told, False
+    def __init__(self, request: Request, broadcast: Callable[[Tensor], Tensor]) -> None:
+        self._request, self._broadcast_from_first, self._finished = request, broadcast, False
 
     def done(self) -> bool:
-        if not self._over:
-            self._over = bool(self._told(torch.tensor([self._is_over()])))
-            if self._over:
+        if not self._finished:
+            self._finished = bool(self._broadcast_from_first(torch.tensor([self._poll()])))
+            if self._finished:
                 self.wait()
-        return self._over
+        return self._finished
 
     def wait(self) -> None:
         with suppress(PeerLost):
             self._request.wait()
-        self._over = True
+        self._finished = True
 
-    def _is_over(self) -> int:
+    def _poll(self) -> int:
         try:
             return int(self._request.done())
         except PeerLost:
             return 1
 
 
-def _unserved() -> Unsupported:
-    return Unsupported(f"the ranks of {flag('split')} cannot share windows with others: use {flag('server')} ranks:1.")
+def _make_unsupported_error() -> Unsupported:
+    return Unsupported(
+        f"{flag('split')} cannot be combined with shared memory or one-sided windows. Use a dedicated parameter server "
+        f"with {flag('server')} ranks:1."
+    )
