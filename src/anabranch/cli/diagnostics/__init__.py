@@ -1,6 +1,6 @@
-"""What a machine offers, what is wrong with it, and what to do about it.
+"""Environment diagnostics for `anabranch doctor`, which finds problems with a machine's setup and suggests fixes.
 
-A sight is plain data (`facts.py`), a check a pure function from a sight to findings (`checks.py`), so that every
-problem can be put before its check without a machine that has it. Nothing here imports torch, MPI or Numba before it is
-looked at: where one is broken, the others are still to be checked.
+Facts about the machine are plain data (`facts.py`), and each check is a pure function from facts to findings
+(`checks.py`). So every check can be tested without a machine that has the problem. torch, MPI and Numba are imported
+only when they are inspected, so that the others can still be checked if one of them is broken.
 """

@@ -1,4 +1,4 @@
-"""What ranks compute together for the self-test: operations with known answers, and what they take. In any world."""
+"""Communication operations with known results, and their timings, for the self-test. They work on any backend."""
 
 import json
 
@@ -7,44 +7,45 @@ import torch
 from anabranch.comm.base import Communicator
 from anabranch.simulation.calibration.communication import operation_seconds, ping_pong
 
-LENGTH = 1000  # whole numbers up to that are exact in float32
-ALLREDUCE = 1_650_000  # numbers: the parameters of De Filippo De Grazia's network, 784-500-500-2000
-LEAST = 8  # bytes of a message that is all latency
+LENGTH = 1000  # elements per test vector, few enough that all values are exact in float32
+ALLREDUCE = 1_650_000  # elements in the timed allreduce: the size of De Filippo De Grazia's 784-500-500-2000 network
+LATENCY_BYTES = 8  # bytes in a message that is small enough to measure only latency
 
 
 def exercise(comm: Communicator) -> dict[str, str]:
-    """Each operation with what it gave wrongly on some rank, at rank 0; an empty text where it was right.
+    """Test allreduce, send and one-sided operations, and return the errors of all ranks by operation, on rank 0.
 
-    Collective. The ranks lie on one machine.
+    An operation without errors maps to "". This call is collective, and all ranks must be on one machine.
     """
-    own = {
-        "allreduce": _allreduce(comm),
-        "send": _send(comm),
+    local_errors = {
+        "allreduce": _check_allreduce(comm),
+        "send": _check_send(comm),
         "window get": "",
         "window accumulate": "",
     }
-    own["window get"], own["window accumulate"] = _window(comm)
-    everybodys = [json.loads(str(text)) for text in comm.gather(json.dumps(own)) or []]
+    local_errors["window get"], local_errors["window accumulate"] = _check_window(comm)
+    all_errors = [json.loads(str(text)) for text in comm.gather(json.dumps(local_errors)) or []]
     return {
-        name: "; ".join(f"rank {rank} {one[name]}" for rank, one in enumerate(everybodys) if one[name]) for name in own
+        name: "; ".join(f"rank {rank} {errors[name]}" for rank, errors in enumerate(all_errors) if errors[name])
+        for name in local_errors
     }
 
 
 def timings(comm: Communicator) -> tuple[float, float]:
-    """Seconds of a small message one way between the first two ranks, and of a large allreduce. Collective."""
-    latency = ping_pong(comm, 0, 1, sizes=(LEAST,))[0][1] if comm.rank < 2 else 0.0
+    """Return the one-way latency between ranks 0 and 1 and the time of a large allreduce, in seconds. Collective."""
+    latency = ping_pong(comm, 0, 1, sizes=(LATENCY_BYTES,))[0][1] if comm.rank < 2 else 0.0
     x = torch.zeros(ALLREDUCE)
     return latency, operation_seconds(comm, lambda: comm.allreduce(x), x.nbytes)
 
 
-def _allreduce(comm: Communicator) -> str:
+def _check_allreduce(comm: Communicator) -> str:
     x = torch.arange(LENGTH) * float(comm.rank + 1)
     comm.allreduce(x)
-    return _differing(x, torch.arange(LENGTH) * float(comm.size * (comm.size + 1) // 2))
+    return _describe_mismatch(x, torch.arange(LENGTH) * float(comm.size * (comm.size + 1) // 2))
 
 
-def _send(comm: Communicator) -> str:
-    """From each even rank to the next one, and back."""
+def _check_send(comm: Communicator) -> str:
+    """Exchange a vector between each even rank and the next rank. Return a description of any wrong value, or ""."""
     odd = comm.rank % 2
     other = comm.rank - 1 if odd else comm.rank + 1
     if other == comm.size:
@@ -56,17 +57,17 @@ def _send(comm: Communicator) -> str:
     else:
         comm.send(x, other)
         comm.recv(out, other)
-    return _differing(out, torch.arange(LENGTH) + float(other))
+    return _describe_mismatch(out, torch.arange(LENGTH) + float(other))
 
 
-def _window(comm: Communicator) -> tuple[str, str]:
-    """What every rank gets of every other, before and after each has added its number to all."""
+def _check_window(comm: Communicator) -> tuple[str, str]:
+    """Test the one-sided get and accumulate between all ranks. Return a description of each one's error, or ""."""
     start, out = torch.arange(LENGTH) + float(comm.rank), torch.zeros(LENGTH)
-    got, added = "", ""
+    get_error, accumulate_error = "", ""
     with comm.window(start) as window:
         for owner in range(comm.size):
             window.get(owner, out)
-            got = got or _differing(out, torch.arange(LENGTH) + float(owner))
+            get_error = get_error or _describe_mismatch(out, torch.arange(LENGTH) + float(owner))
         comm.barrier()
         for owner in range(comm.size):
             window.accumulate(owner, torch.full((LENGTH,), float(comm.rank + 1)))
@@ -74,12 +75,12 @@ def _window(comm: Communicator) -> tuple[str, str]:
         for owner in range(comm.size):
             window.get(owner, out)
             total = comm.size * (comm.size + 1) // 2
-            added = added or _differing(out, torch.arange(LENGTH) + float(owner + total))
-    return got, added
+            accumulate_error = accumulate_error or _describe_mismatch(out, torch.arange(LENGTH) + float(owner + total))
+    return get_error, accumulate_error
 
 
-def _differing(found: torch.Tensor, expected: torch.Tensor) -> str:
-    if torch.equal(found, expected):
+def _describe_mismatch(actual: torch.Tensor, expected: torch.Tensor) -> str:
+    if torch.equal(actual, expected):
         return ""
-    first = int((found != expected).nonzero()[0])
-    return f"has {float(found[first]):g} at place {first}, not {float(expected[first]):g}"
+    first = int((actual != expected).nonzero()[0])
+    return f"has {float(actual[first]):g} at index {first}, expected {float(expected[first]):g}"

@@ -1,20 +1,23 @@
-"""What was seen of a machine, and what a check says of it."""
+"""Data classes for the facts that `anabranch doctor` collects about a machine, and for the findings of its checks.
+
+The field names are the keys in the output of `anabranch doctor --json`.
+"""
 
 from dataclasses import dataclass, field
 from typing import Literal
 
 State = Literal["ok", "note", "problem"]
-"""ok: as it should be. note: worth knowing, Anabranch works. problem: something will fail, or does."""
+"""Severity of a finding: "ok" needs no action, "note" is a warning, and "problem" means that something will fail."""
 
 
 @dataclass(frozen=True)
 class Installation:
-    """Python and its packages.
+    """The versions of Python and of the installed packages.
 
     Attributes:
-        python: version, as (3, 11, 7).
-        prefix: folder of the environment.
-        packages: version of each package that Anabranch needs or can use; None where it is not installed.
+        python: Python version, such as (3, 11, 7).
+        prefix: Directory of the Python environment.
+        packages: Version of each required or optional package, or None if it is not installed.
     """
 
     python: tuple[int, ...]
@@ -24,16 +27,17 @@ class Installation:
 
 @dataclass(frozen=True)
 class Torch:
-    """torch in this process.
+    """The build, GPU and measured matmul speed of the installed torch.
 
     Attributes:
-        version: with the build, as "2.13.0+cpu".
-        cuda: version of CUDA that the build is for; None for a CPU build.
-        device: name of the GPU that it sees.
-        threads: that it computes with by default.
-        float32: GFLOP/s of matrix products of a usual size.
-        bfloat16: the same.
-        auto: what --dtype auto stands for here.
+        version: Version including the build, such as "2.13.0+cpu".
+        cuda: CUDA version of the build, or None for a CPU build.
+        device: Name of the GPU that torch detects, or None.
+        threads: Default number of compute threads.
+        float32: GFLOP/s of a typical matmul in float32.
+        bfloat16: GFLOP/s of a typical matmul in bfloat16.
+        auto: The dtype that --dtype auto selects on this machine.
+        error: Reason why torch could not be imported or run, or "".
     """
 
     version: str = ""
@@ -48,10 +52,11 @@ class Torch:
 
 @dataclass(frozen=True)
 class Compiled:
-    """The passes that Numba compiles.
+    """The status of Numba and of its cache of compiled kernels.
 
     Attributes:
-        cache: folder in which the machine code is kept; None where there is no place for it.
+        cache: Cache directory, or None if no writable directory was found.
+        error: Reason why the kernels could not be imported, or "".
     """
 
     cache: str | None = None
@@ -63,9 +68,10 @@ class Library:
     """The MPI library that mpi4py loads.
 
     Attributes:
-        vendor: as "Open MPI".
-        version: as "5.0.11".
-        path: of the shared library.
+        vendor: Name of the implementation, such as "Open MPI".
+        version: Version, such as "5.0.11".
+        path: Path of the shared library.
+        error: Reason why the library could not be loaded, or "".
     """
 
     vendor: str = ""
@@ -76,12 +82,13 @@ class Library:
 
 @dataclass(frozen=True)
 class Mpirun:
-    """A launcher.
+    """The location and version of an mpirun executable.
 
     Attributes:
-        path: of the program.
-        vendor: as `Library`'s; empty where its --version tells none that is known.
-        version: likewise.
+        path: Path of the executable.
+        vendor: Name of the implementation, such as "Open MPI", or "" if the --version output was not recognized.
+        version: Version, or "" if the --version output was not recognized.
+        error: Description of how `mpirun --version` failed, or "".
     """
 
     path: str
@@ -92,12 +99,12 @@ class Mpirun:
 
 @dataclass(frozen=True)
 class Mpi:
-    """MPI, as the parts of it fit together.
+    """The MPI library and the mpirun executables on this machine, which must be from the same MPI version.
 
     Attributes:
-        library: that mpi4py loads.
-        launcher: the mpirun that Anabranch starts; None where there is none.
-        typed: the mpirun that a shell finds; None where there is none.
+        library: Library that mpi4py loads.
+        launcher: The mpirun that Anabranch starts, or None if there is none.
+        typed: The mpirun that a shell finds on PATH, or None if there is none.
     """
 
     library: Library
@@ -107,14 +114,14 @@ class Mpi:
 
 @dataclass(frozen=True)
 class Cores:
-    """Processor cores.
+    """The CPU cores that are available to this process, and their load.
 
     Attributes:
-        usable: on which this process may run (affinity).
-        machine: all there are.
-        limit: cores' worth of time that the control group allows; None without a limit.
-        load: processes that ran or waited, on average over the last minute.
-        omp_threads: the value of OMP_NUM_THREADS; None where it is not set.
+        usable: Number of cores in this process's affinity mask.
+        machine: Total number of cores.
+        limit: CPU quota of the control group, in cores, or None if there is no quota.
+        load: Load average over the last minute.
+        omp_threads: Value of OMP_NUM_THREADS, or None if it is not set.
     """
 
     usable: int
@@ -126,17 +133,17 @@ class Cores:
 
 @dataclass(frozen=True)
 class Surroundings:
-    """Where this process runs.
+    """The environment in which this process runs: user, container, shared memory, Slurm and GPUs.
 
     Attributes:
-        root: as the superuser.
-        container: in one.
-        shared_memory: (bytes in all, bytes free) of /dev/shm; None where it is not there or not writable.
-        slurm_job: its number; None outside of a job.
-        slurm_tasks: of the job.
-        srun: whether that program is found.
-        srun_plugins: kinds of MPI that `srun --mpi=list` names.
-        gpus: of NVIDIA, on the machine's bus, whoever may use them.
+        root: Whether the user is root.
+        container: Whether the process runs in a container.
+        shared_memory: Total and free bytes of /dev/shm, or None if it is missing or not writable.
+        slurm_job: Slurm job ID, or None outside a job.
+        slurm_tasks: Number of tasks in the Slurm job.
+        srun: Whether srun is on PATH.
+        srun_plugins: MPI plugins that `srun --mpi=list` prints.
+        gpus: Number of NVIDIA GPUs on the PCI bus, whether or not this process may use them.
     """
 
     root: bool
@@ -151,16 +158,15 @@ class Surroundings:
 
 @dataclass(frozen=True)
 class Storage:
-    """Data and disk.
+    """The locations of the built-in datasets, and the free space in the working directory.
 
     Attributes:
-        variable: the value of ANABRANCH_DATA; None where it is not set.
-        is_folder: whether it names one.
-        found: the folder or file of each data set that is there; None where torch is broken, without which nothing
-            can be looked for.
-        folder: the working directory.
-        writable: whether it is.
-        free: bytes free in it.
+        variable: Value of ANABRANCH_DATA, or None if it is not set.
+        is_folder: Whether ANABRANCH_DATA names a directory.
+        found: Path of each dataset that was found, or None if the search was impossible because torch is broken.
+        folder: Working directory.
+        writable: Whether the working directory is writable.
+        free: Free bytes in the working directory.
     """
 
     variable: str | None
@@ -173,18 +179,17 @@ class Storage:
 
 @dataclass(frozen=True)
 class SelfTest:
-    """Two ranks, started by mpirun.
+    """The results of testing MPI communication between two ranks that mpirun started.
 
     Attributes:
-        skipped: why it was not tried; empty where it was.
-        error: why it has no results.
-        operations: what each operation gave that it should not have; empty where it was right.
-        latency: seconds of 8 bytes one way.
-        allreduce_bytes: of the vector that was summed.
-        allreduce_seconds: that this took.
-        survives: whether MPI goes on after the death of a rank under `mpirun --with-ft ulfm`; None where that was not
-            found out.
-        gpu_memory: whether MPI takes tensors from a GPU's memory; None where torch sees no GPU.
+        skipped: Reason why the test was skipped, or "" if it ran.
+        error: Reason why the test produced no results, or "".
+        operations: Description of the wrong values that each operation produced, or "" if it was correct.
+        latency: One-way time of an 8-byte message, in seconds.
+        allreduce_bytes: Size of the vector in the timed allreduce.
+        allreduce_seconds: Duration of the timed allreduce.
+        survives: Whether MPI can survive a rank failure under `mpirun --with-ft ulfm`, or None if unknown.
+        gpu_memory: Whether MPI is CUDA-aware, or None if torch detects no GPU.
     """
 
     skipped: str = ""
@@ -199,7 +204,7 @@ class SelfTest:
 
 @dataclass(frozen=True)
 class Sight:
-    """All that can be seen without starting ranks."""
+    """All facts about a machine that can be collected without starting MPI ranks."""
 
     installation: Installation
     torch: Torch
@@ -212,13 +217,13 @@ class Sight:
 
 @dataclass(frozen=True)
 class Finding:
-    """One line of the checklist.
+    """The result of one check, which `anabranch doctor` prints as one item of its checklist.
 
     Attributes:
-        name: of what was looked at.
-        state: how it is.
-        text: what was found.
-        remedy: what to do about it, one sentence; empty where there is nothing to do.
+        name: Name of the checked component.
+        state: Severity.
+        text: Description of the result.
+        remedy: Suggested fix. It is empty exactly if the state is "ok".
     """
 
     name: str
@@ -228,19 +233,19 @@ class Finding:
 
     def __post_init__(self) -> None:
         if (self.state == "ok") == bool(self.remedy):
-            raise ValueError(f"{self.name}: a remedy goes with what is not ok, and only with that.")
+            raise ValueError(f"The finding '{self.name}' must have a remedy if and only if its state is not 'ok'.")
 
 
 def ok(name: str, text: str) -> Finding:
-    """Nothing to do."""
+    """Return a finding for a check that passed."""
     return Finding(name, "ok", text)
 
 
 def note(name: str, text: str, remedy: str) -> Finding:
-    """Worth knowing."""
+    """Return a finding that warns of a condition which does not prevent training."""
     return Finding(name, "note", text, remedy)
 
 
 def problem(name: str, text: str, remedy: str) -> Finding:
-    """To be mended."""
+    """Return a finding for a condition that the user must fix."""
     return Finding(name, "problem", text, remedy)

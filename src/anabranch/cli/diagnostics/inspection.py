@@ -1,4 +1,4 @@
-"""Collection of facts about this machine and its MPI. A failure is recorded as a fact, not raised."""
+"""Functions that collect facts about this machine and its MPI installation. They record failures instead of raising."""
 
 import contextlib
 import json
@@ -36,12 +36,12 @@ GRACE = 2.0  # seconds between asking a command to end and killing it
 
 @dataclass(frozen=True)
 class Ended:
-    """How a command ended.
+    """The exit code and output of a subprocess.
 
     Attributes:
-        code: its exit code; None where it took too long and was stopped.
-        output: its standard output.
-        complaints: its standard error.
+        code: Exit code, or None if the command timed out and was stopped.
+        output: Standard output.
+        stderr: Standard error.
     """
 
     code: int | None
@@ -50,40 +50,43 @@ class Ended:
 
     @property
     def reason(self) -> str:
-        """The first words of what it complained about, or else said."""
-        said = [line.strip() for line in f"{self.complaints}\n{self.output}".splitlines()]
-        return next((line[:200] for line in said if line.strip("-=*\0 ")), "it said nothing")
+        """The first informative line of the standard error, or else of the standard output, up to 200 characters."""
+        lines = [line.strip() for line in f"{self.complaints}\n{self.output}".splitlines()]
+        return next((line[:200] for line in lines if line.strip("-=*\0 ")), "no output")
 
 
 def run_bounded(command: Sequence[str], seconds: float, environment: Mapping[str, str] = os.environ) -> Ended:
-    """Run `command` for at most `seconds` and a little; it and its process group are killed then, or with this one."""
+    """Run `command` with a timeout of `seconds`, and return its exit code and output.
+
+    On a timeout or an interrupt, the command's whole process group is terminated, which may take a little longer.
+    """
     # Files, not pipes: a grandchild that outlives the command would hold a pipe open.
-    with tempfile.TemporaryFile() as output, tempfile.TemporaryFile() as complaints:
+    with tempfile.TemporaryFile() as output, tempfile.TemporaryFile() as stderr:
         try:
             process = subprocess.Popen(
                 command,
                 stdin=subprocess.DEVNULL,
                 stdout=output,
-                stderr=complaints,
+                stderr=stderr,
                 env=dict(environment),
                 start_new_session=True,
             )
         except OSError as error:
             return Ended(127, "", error.strerror or str(error))
-        code = _waited(process, seconds)
+        code = _wait_or_kill(process, seconds)
         texts = []
-        for file in (output, complaints):
+        for file in (output, stderr):
             file.seek(0)
             texts.append(file.read().decode(errors="replace"))
         return Ended(code, *texts)
 
 
-def _waited(process: subprocess.Popen[bytes], seconds: float) -> int | None:
+def _wait_or_kill(process: subprocess.Popen[bytes], seconds: float) -> int | None:
     try:
         return process.wait(seconds)
     except subprocess.TimeoutExpired:
         return None
-    finally:  # after a Ctrl-C, too
+    finally:  # also runs after Ctrl-C
         for number in (signal.SIGTERM, signal.SIGKILL):
             if process.poll() is None:
                 with contextlib.suppress(ProcessLookupError):
@@ -93,13 +96,13 @@ def _waited(process: subprocess.Popen[bytes], seconds: float) -> int | None:
 
 
 SRUN_SECONDS = 5.0
-TRIES = 5  # at the matrix products' speed, each of some hundredths of a second: another process may come between
+TRIES = 5  # repeats of the short matmul benchmark; the best is used, because another process may interfere
 BUS = Path("/sys/bus/pci/devices")
-NVIDIA, DISPLAY = "0x10de", "0x03"  # vendor, and the beginning of the class of what draws, or could
+NVIDIA, DISPLAY = "0x10de", "0x03"  # PCI vendor ID of NVIDIA, and PCI class prefix of display controllers
 
-SECONDS = 10.0  # for a program to say its version
+SECONDS = 10.0  # timeout for querying a program's version
 AS_ROOT = {f"{tool}_ALLOW_RUN_AS_ROOT{end}": "1" for tool in ("PRTE", "OMPI") for end in ("", "_CONFIRM")}
-VERSIONS = {  # of what the launchers print
+VERSIONS = {  # patterns that match each launcher's --version output
     "Open MPI": r"\(Open MPI\) (\d[\w.]*)",
     "Intel MPI": r"Intel\(R\) MPI Library.*Version (\d[\w.]*)",
     "MPICH": r"HYDRA build details:\s+Version:\s+(\d[\w.]*)",
@@ -107,7 +110,7 @@ VERSIONS = {  # of what the launchers print
 
 
 def look_at_installation() -> Installation:
-    """Python and its packages."""
+    """Collect the versions of Python and of the required and optional packages."""
     packages: dict[str, str | None] = {}
     for name in (*NEEDED, *OPTIONAL):
         try:
@@ -118,10 +121,10 @@ def look_at_installation() -> Installation:
 
 
 def look_at_torch() -> Torch:
-    """Its build, and the speed of its matrix products."""
+    """Collect the version, build and GPU of torch, and measure its matmul speed."""
     try:
         with warnings.catch_warnings():
-            warnings.simplefilter("ignore")  # a CUDA build without a driver warns of that, which is said below
+            warnings.simplefilter("ignore")  # a CUDA build warns of a missing driver, which the checks report
             import torch
 
             from anabranch.training.device import measured_rates
@@ -129,7 +132,7 @@ def look_at_torch() -> Torch:
             device = torch.cuda.get_device_name() if torch.cuda.is_available() else None
             rates = max((measured_rates() for _ in range(TRIES)), key=lambda rates: rates.float32)
     except Exception as error:  # a broken installation may raise anything
-        return Torch(error=_reason(error))
+        return Torch(error=_summarize_error(error))
     cuda = None if torch.version.cuda is None else str(torch.version.cuda)
     return Torch(
         str(torch.__version__), cuda, device, torch.get_num_threads(), rates.float32, rates.bfloat16, rates.choice
@@ -137,25 +140,25 @@ def look_at_torch() -> Torch:
 
 
 def look_at_compiled() -> Compiled:
-    """Where Numba keeps what it compiles."""
+    """Find the directory in which Numba caches compiled kernels."""
     try:
         from anabranch.kernels import momentum_step
 
         cache = momentum_step.machine.stats.cache_path
-    except Exception as error:  # as above
-        return Compiled(error=_reason(error))
+    except Exception as error:  # a broken installation may raise anything
+        return Compiled(error=_summarize_error(error))
     return Compiled(None if cache is None else str(cache))
 
 
 def look_at_cores() -> Cores:
-    """Processor cores, and who else uses them."""
-    own = allotment()
-    quota = min(own.quotas.values(), default=None)
-    return Cores(len(own.cores), os.cpu_count() or 1, quota, os.getloadavg()[0], os.environ.get("OMP_NUM_THREADS"))
+    """Collect the number of usable CPU cores, the CPU quota, the load average and OMP_NUM_THREADS."""
+    allotted = allotment()
+    quota = min(allotted.quotas.values(), default=None)
+    return Cores(len(allotted.cores), os.cpu_count() or 1, quota, os.getloadavg()[0], os.environ.get("OMP_NUM_THREADS"))
 
 
 def look_around() -> Surroundings:
-    """The user, shared memory, Slurm."""
+    """Collect facts about the user, container, shared memory, Slurm and installed GPUs."""
     shared = Path("/dev/shm")
     usage = shutil.disk_usage(shared) if shared.is_dir() and os.access(shared, os.W_OK) else None
     srun = shutil.which("srun") is not None
@@ -173,38 +176,43 @@ def look_around() -> Surroundings:
 
 
 def gpus_on(bus: Path) -> int:
-    """How many GPUs of NVIDIA are on a machine's bus, a folder for each device."""
+    """Count the NVIDIA GPUs in `bus`, a sysfs directory with one subdirectory per PCI device."""
     devices = bus.iterdir() if bus.is_dir() else ()
-    kinds = ((_read(one / "vendor").strip(), _read(one / "class").strip()) for one in devices)
-    return sum(vendor == NVIDIA and kind.startswith(DISPLAY) for vendor, kind in kinds)
+    device_ids = ((_read(device / "vendor").strip(), _read(device / "class").strip()) for device in devices)
+    return sum(vendor == NVIDIA and device_class.startswith(DISPLAY) for vendor, device_class in device_ids)
 
 
 def look_at_storage() -> Storage:
-    """Data sets and disk."""
-    value, here = os.environ.get("ANABRANCH_DATA") or None, Path.cwd()
+    """Locate the built-in datasets, and collect the free space and write permission of the working directory."""
+    value, working_dir = os.environ.get("ANABRANCH_DATA") or None, Path.cwd()
     home = Path(value) if value is not None and Path(value).is_dir() else None
     return Storage(
-        value, home is not None, _data_sets(home), str(here), os.access(here, os.W_OK), shutil.disk_usage(here).free
+        value,
+        home is not None,
+        _find_datasets(home),
+        str(working_dir),
+        os.access(working_dir, os.W_OK),
+        shutil.disk_usage(working_dir).free,
     )
 
 
-def _data_sets(home: Path | None) -> dict[str, str] | None:
+def _find_datasets(home: Path | None) -> dict[str, str] | None:
     try:
         from anabranch.data.downloads import cache, coursera_digits_in, mnist_in
         from anabranch.data.formats.pictures.idx import has_idx_files
-    except Exception:  # torch is broken, which is said elsewhere
+    except Exception:  # torch is broken, which another check reports
         return None
-    kept = cache() if has_idx_files(cache()) else None
-    places = {
-        "mnist": (home and mnist_in(home)) or kept,
+    cached = cache() if has_idx_files(cache()) else None
+    locations = {
+        "mnist": (home and mnist_in(home)) or cached,
         "coursera-digits": home and coursera_digits_in(home),
     }
-    return {name: str(place) for name, place in places.items() if place}
+    return {name: str(location) for name, location in locations.items() if location}
 
 
 def _srun_plugins() -> tuple[str, ...]:
-    ended = run_bounded(["srun", "--mpi=list"], SRUN_SECONDS)
-    lines = f"{ended.output}\n{ended.complaints}".replace("srun: ", "").splitlines()  # as Slurm before 22.05 has them
+    result = run_bounded(["srun", "--mpi=list"], SRUN_SECONDS)
+    lines = f"{result.output}\n{result.complaints}".replace("srun: ", "").splitlines()  # prefix of Slurm before 22.05
     return tuple(line.strip() for line in lines if line.strip() and len(line.split()) == 1)
 
 
@@ -215,43 +223,43 @@ def _read(path: Path) -> str:
         return ""
 
 
-def _reason(error: Exception) -> str:
+def _summarize_error(error: Exception) -> str:
     return (str(error).strip().splitlines() or [type(error).__name__])[0]
 
 
 def look_at_mpi() -> Mpi:
-    """All of it."""
+    """Identify the MPI library that mpi4py loads, the mpirun that Anabranch uses, and the mpirun on PATH."""
     try:
-        launcher = _mpirun(find_mpirun())
+        launcher = _inspect_mpirun(find_mpirun())
     except UsageError:
         launcher = None
     path = shutil.which("mpirun")
     if launcher is not None and path == launcher.path:
-        typed: Mpirun | None = launcher
+        shell_launcher: Mpirun | None = launcher
     else:
-        typed = None if path is None else _mpirun(path)
-    return Mpi(_library(), launcher, typed)
+        shell_launcher = None if path is None else _inspect_mpirun(path)
+    return Mpi(_inspect_library(), launcher, shell_launcher)
 
 
-def kind(said: str) -> tuple[str, str]:
-    """Vendor and version that a launcher's --version names; both empty where it is none that is known."""
-    found = ((vendor, re.search(pattern, said)) for vendor, pattern in VERSIONS.items())
-    return next(((vendor, match.group(1)) for vendor, match in found if match), ("", ""))
+def kind(version_output: str) -> tuple[str, str]:
+    """Parse the MPI vendor and version from the output of `mpirun --version`. Both are empty for an unknown vendor."""
+    matches = ((vendor, re.search(pattern, version_output)) for vendor, pattern in VERSIONS.items())
+    return next(((vendor, match.group(1)) for vendor, match in matches if match), ("", ""))
 
 
-def _mpirun(path: str) -> Mpirun:
-    ended = run_bounded([path, "--version"], SECONDS, os.environ | AS_ROOT)
-    if ended.code is None:
-        return Mpirun(path, error=f"does not say its version within {SECONDS:.0f} s")
-    if ended.code:
-        return Mpirun(path, error=f"fails ({ended.reason})")
-    return Mpirun(path, *kind(ended.output))
+def _inspect_mpirun(path: str) -> Mpirun:
+    result = run_bounded([path, "--version"], SECONDS, os.environ | AS_ROOT)
+    if result.code is None:
+        return Mpirun(path, error=f"did not report its version within {SECONDS:.0f} s")
+    if result.code:
+        return Mpirun(path, error=f"failed ({result.reason})")
+    return Mpirun(path, *kind(result.output))
 
 
-def _library() -> Library:
-    ended = run_bounded([sys.executable, "-m", "anabranch.cli.diagnostics.library"], SECONDS)
-    if ended.code is None:
-        return Library(error=f"it does not load within {SECONDS:.0f} s")
-    if ended.code:  # the last line of a traceback says what happened
-        return Library(error=(ended.complaints.strip().splitlines() or [f"exit code {ended.code}"])[-1][:200])
-    return Library(**json.loads(ended.output))
+def _inspect_library() -> Library:
+    result = run_bounded([sys.executable, "-m", "anabranch.cli.diagnostics.library"], SECONDS)
+    if result.code is None:
+        return Library(error=f"loading timed out after {SECONDS:.0f} s")
+    if result.code:  # the last line of a traceback says what happened
+        return Library(error=(result.complaints.strip().splitlines() or [f"exit code {result.code}"])[-1][:200])
+    return Library(**json.loads(result.output))

@@ -1,6 +1,7 @@
-"""Names the MPI library that mpi4py loads, as JSON. A process of its own: a broken library may end or hang it.
+"""A script that prints, as JSON, which MPI library mpi4py loads.
 
-`python -m anabranch.cli.diagnostics.library` starts no MPI.
+It runs in a separate process, because a broken library may crash or hang. Run it with
+`python -m anabranch.cli.diagnostics.library`. It does not initialize MPI.
 """
 
 import json
@@ -9,10 +10,10 @@ from anabranch.utils.launch_info import mpi_library
 
 
 def main() -> None:
-    """Print {"vendor": …, "version": …, "path": …}."""
+    """Print the vendor, version and path of the MPI library as a JSON object."""
     import mpi4py
 
-    mpi4py.rc.initialize = False  # to ask for the version is allowed before
+    mpi4py.rc.initialize = False  # MPI allows querying the version before initialization
     from mpi4py import MPI
 
     vendor, version = MPI.get_vendor()

@@ -1,6 +1,7 @@
-"""One of the ranks of the self-test: `mpirun -n 2 python -m anabranch.cli.diagnostics.ranks FILE SECONDS [survival]`.
+"""The script that each rank runs in the MPI self-test of `anabranch doctor`.
 
-Rank 0 writes FILE, JSON. Every rank ends by itself after SECONDS, for a killed mpirun may leave its ranks behind.
+Usage: `mpirun -n 2 python -m anabranch.cli.diagnostics.ranks FILE SECONDS [survival]`. Rank 0 writes the results to
+FILE as JSON. Every rank terminates itself after SECONDS, because a killed mpirun may leave its ranks running.
 """
 
 import json
@@ -11,23 +12,26 @@ from pathlib import Path
 
 
 def main(file: str, seconds: str, *mode: str) -> int:
-    """Take part; return the exit code. With the mode "survival" only say whether MPI survives a death."""
+    """Run this rank's part of the self-test, and return the exit code.
+
+    With the mode "survival", only check whether MPI can survive a rank failure.
+    """
     signal.alarm(int(seconds))  # before anything that may hang, such as starting MPI
     try:
-        found = _survival() if mode else _two_ranks()
-    except Exception as error:  # whatever it was, the doctor is to tell it
+        results = _probe_fault_tolerance() if mode else _test_communication()
+    except Exception as error:  # `anabranch doctor` must report any error
         from anabranch.errors import AnabranchError
 
-        known = isinstance(error, AnabranchError)
-        _write(Path(file), {"error": str(error) if known else f"{type(error).__name__}: {error}"})
-        os._exit(1)  # without MPI's own end, which might wait for the other rank; mpirun ends that
-    if found:
-        _write(Path(file), found)
+        is_anabranch_error = isinstance(error, AnabranchError)
+        _write(Path(file), {"error": str(error) if is_anabranch_error else f"{type(error).__name__}: {error}"})
+        os._exit(1)  # skip MPI_Finalize, which might wait for the other rank; mpirun terminates that rank
+    if results:
+        _write(Path(file), results)
     return 0
 
 
-def _two_ranks() -> dict[str, object]:
-    """What they computed, at rank 0; nothing at the other."""
+def _test_communication() -> dict[str, object]:
+    """Run the communication tests on two ranks. Return the results on rank 0, and an empty dict on rank 1."""
     from anabranch.cli.diagnostics.exercise import exercise, timings
     from anabranch.comm.mpi import world as mpi_world
     from anabranch.utils import gpus
@@ -40,7 +44,7 @@ def _two_ranks() -> dict[str, object]:
     return {"operations": operations, "latency": latency, "allreduce_seconds": allreduce, "gpu_memory": memory}
 
 
-def _survival() -> dict[str, object]:
+def _probe_fault_tolerance() -> dict[str, object]:
     from anabranch.comm.base import Feature
     from anabranch.comm.mpi import world as mpi_world
 

@@ -1,4 +1,4 @@
-"""The self-test: two ranks under mpirun, in bounded time, whatever happens."""
+"""The MPI self-test of `anabranch doctor`, which runs two ranks under mpirun with a strict time limit."""
 
 import json
 import math
@@ -14,46 +14,49 @@ from anabranch.cli.diagnostics.facts import Mpi, Mpirun, SelfTest
 from anabranch.cli.diagnostics.inspection import AS_ROOT, Ended, run_bounded
 from anabranch.utils.launch import mpirun_command
 
-TOTAL_SECONDS = 25.0  # for all of it, and a little more until the last process is killed
-SECONDS = 20.0  # of these, for two ranks to start and to compute
-SURVIVAL_SECONDS = 8.0  # of these, at most, for one rank to say whether it would survive
+TOTAL_SECONDS = 25.0  # time limit of the whole self-test, not counting the time to kill its processes
+SECONDS = 20.0  # part of the total that the two ranks may take to start and to communicate
+SURVIVAL_SECONDS = 8.0  # maximum part of the total for checking whether MPI is fault tolerant
 SHARED = "/dev/shm"
 
 
 def self_test(mpi: Mpi) -> SelfTest:
-    """Run it, if there is something to run it with."""
+    """Run the two-rank MPI self-test, or skip it if there is no working MPI library and launcher."""
     launcher = mpi.launcher
     if launcher is None or mpi.library.error:
-        return SelfTest(skipped="there is no MPI")
+        return SelfTest(skipped="MPI is not available")
     if launcher.error:
         return SelfTest(skipped=f"{launcher.path} {launcher.error}")
-    end = time.monotonic() + TOTAL_SECONDS
-    memory = SHARED if os.access(SHARED, os.W_OK) else None
-    with tempfile.TemporaryDirectory(prefix="anabranch-", dir=memory) as private:
-        found = _two_ranks(launcher, private)
-        if found.error:
-            return found
-        return replace(found, survives=_survives(launcher, private, min(SURVIVAL_SECONDS, end - time.monotonic())))
+    deadline = time.monotonic() + TOTAL_SECONDS
+    shared_dir = SHARED if os.access(SHARED, os.W_OK) else None
+    with tempfile.TemporaryDirectory(prefix="anabranch-", dir=shared_dir) as temp_dir:
+        result = _run_two_ranks(launcher, temp_dir)
+        if result.error:
+            return result
+        return replace(
+            result,
+            survives=_probe_fault_tolerance(launcher, temp_dir, min(SURVIVAL_SECONDS, deadline - time.monotonic())),
+        )
 
 
-def _two_ranks(launcher: Mpirun, private: str) -> SelfTest:
-    file = Path(private) / "two-ranks.json"
-    command = mpirun_command(launcher.path, 2, private)
-    ended = _run([*command, *_program(file, SECONDS)], SECONDS)
-    return reading(ended, _content(file))
+def _run_two_ranks(launcher: Mpirun, temp_dir: str) -> SelfTest:
+    file = Path(temp_dir) / "two-ranks.json"
+    command = mpirun_command(launcher.path, 2, temp_dir)
+    result = _run([*command, *_build_rank_command(file, SECONDS)], SECONDS)
+    return reading(result, _read_result(file))
 
 
-def reading(ended: Ended, content: dict[str, Any] | None) -> SelfTest:
-    """What the end of mpirun, and the file of the ranks if they wrote one, come to."""
+def reading(result: Ended, content: dict[str, Any] | None) -> SelfTest:
+    """Build the self-test result from the outcome of mpirun and the JSON `content` that the ranks wrote, if any."""
     from anabranch.cli.diagnostics.exercise import ALLREDUCE
 
     if content is not None and "error" in content:
         return SelfTest(error=content["error"])
-    if ended.code is None:
-        done = "computed all, but mpirun did not end" if content else "gave no answer"
-        return SelfTest(error=f"they {done} within {SECONDS:.0f} s, and were stopped")
-    if ended.code or content is None:
-        return SelfTest(error=f"mpirun ended with exit code {ended.code}: {ended.reason}")
+    if result.code is None:
+        problem = "the ranks finished, but mpirun did not exit" if content else "the ranks did not respond"
+        return SelfTest(error=f"stopped after {SECONDS:.0f} s: {problem}")
+    if result.code or content is None:
+        return SelfTest(error=f"mpirun exited with code {result.code}: {result.reason}")
     return SelfTest(
         operations=content["operations"],
         latency=content["latency"],
@@ -63,18 +66,18 @@ def reading(ended: Ended, content: dict[str, Any] | None) -> SelfTest:
     )
 
 
-def _survives(launcher: Mpirun, private: str, seconds: float) -> bool | None:
-    """What one rank says of a death under --with-ft; None where it does not say so in time."""
-    file = Path(private) / "survival.json"
-    command = mpirun_command(launcher.path, 1, private, surviving=True)
-    ended = _run([*command, *_program(file, seconds), "survival"], seconds)
-    content = _content(file)
+def _probe_fault_tolerance(launcher: Mpirun, temp_dir: str, seconds: float) -> bool | None:
+    """Return whether MPI can survive a rank failure under `mpirun --with-ft`, or None if the check times out."""
+    file = Path(temp_dir) / "survival.json"
+    command = mpirun_command(launcher.path, 1, temp_dir, surviving=True)
+    result = _run([*command, *_build_rank_command(file, seconds), "survival"], seconds)
+    content = _read_result(file)
     if content is not None and "survives" in content:
         return bool(content["survives"])
-    return None if ended.code is None else False
+    return None if result.code is None else False
 
 
-def _program(file: Path, seconds: float) -> list[str]:
+def _build_rank_command(file: Path, seconds: float) -> list[str]:
     return [sys.executable, "-m", "anabranch.cli.diagnostics.ranks", str(file), str(math.ceil(seconds))]
 
 
@@ -82,7 +85,7 @@ def _run(command: list[str], seconds: float) -> Ended:
     return run_bounded(command, seconds, os.environ | AS_ROOT | {"OMP_NUM_THREADS": "1"})
 
 
-def _content(file: Path) -> dict[str, Any] | None:
+def _read_result(file: Path) -> dict[str, Any] | None:
     try:
         content: dict[str, Any] = json.loads(file.read_text(encoding="utf-8"))
     except (OSError, ValueError):

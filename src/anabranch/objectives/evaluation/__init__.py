@@ -1,1 +1,1 @@
-"""How good a model is: errors, losses, confusions, and the fit of an RBM."""
+"""Model evaluation: classification and regression metrics, losses, and the log-likelihood of RBMs and DBNs."""

@@ -1,4 +1,4 @@
-"""Classification metrics: confusions, per-class errors and the comparison with guessing."""
+"""Classification metrics, and a check that warns when a classifier does no better than guessing."""
 
 import heapq
 import math
@@ -16,20 +16,20 @@ from anabranch.objectives.outputs import LOSSES
 from anabranch.types import Batch
 
 MOST_MISTAKES = 20
-_BY_CHANCE = 2  # standard errors
-MOST_CLASSES = 100  # of a confusion matrix that is written
+_SIGNIFICANCE_MARGIN = 2  # standard errors by which a classifier must beat the majority-class baseline
+MOST_CLASSES = 100  # with more classes, the confusion matrix, per-class scores and AUC are omitted
 
 
 @dataclass(frozen=True, order=True)
 class Mistake:
-    """An example that was taken for another class; the worst have the least `own` probability.
+    """A misclassified example. Instances sort by the probability of the true class, so the worst mistake comes first.
 
     Attributes:
-        own: probability that the classifier gave to the example's own class.
-        row: of the test set, counted from 0.
-        label: the example's class.
-        predicted: the class that it was taken for.
-        probability: that the classifier gave to this.
+        true_probability: Probability that the classifier assigned to the true class.
+        row: Zero-based index of the example in the test set.
+        label: True class.
+        predicted: Predicted class.
+        probability: Probability that the classifier assigned to the predicted class.
     """
 
     own: float
@@ -41,14 +41,15 @@ class Mistake:
 
 @dataclass(frozen=True, eq=False)
 class Judgement:
-    """What a classifier made of labelled examples.
+    """The results of evaluating a classifier on labeled examples.
 
     Attributes:
-        counts: [classes] int64: examples of each class.
-        taken: how many examples of a class were taken for which other, by (own class, predicted class).
-        loss: the cross-entropy, mean over the examples, in nats.
-        mistakes: the worst, the worst first.
-        auc: area under the ROC curve, of each class against the rest, on average; None of one class, or of very many.
+        counts: Number of examples of each class, [classes] int64.
+        misclassified: Number of errors for each pair (true class, predicted class).
+        loss: Mean cross-entropy, in nats.
+        mistakes: The worst misclassified examples, worst first.
+        auc: Macro-averaged one-vs-rest area under the ROC curve. None if only one class occurs, or if there are more
+            than `MAX_CLASSES` classes.
     """
 
     counts: Tensor
@@ -59,60 +60,62 @@ class Judgement:
 
     @property
     def examples(self) -> int:
-        """All that were judged."""
+        """The number of evaluated examples."""
         return int(self.counts.sum())
 
     @property
     def wrong(self) -> int:
-        """Those that were taken for another class."""
+        """The number of misclassified examples."""
         return self.taken.total()
 
     @property
     def error(self) -> float:
-        """The fraction of the wrong ones."""
+        """The fraction of examples that were misclassified."""
         return self.wrong / self.examples
 
     @property
     def no_better(self) -> str:
-        """A sentence where it is no better, but by chance, to ask the classifier than to name one class always."""
-        naming = 1 - int(self.counts.max()) / self.examples
-        if not naming or self.error < naming - _BY_CHANCE * math.sqrt(naming * (1 - naming) / self.examples):
+        """A warning if the classifier does not significantly beat always predicting the most frequent class, or ""."""
+        baseline_error = 1 - int(self.counts.max()) / self.examples
+        if not baseline_error or self.error < baseline_error - _SIGNIFICANCE_MARGIN * math.sqrt(
+            baseline_error * (1 - baseline_error) / self.examples
+        ):
             return ""
-        return f"no better than naming the most frequent class ({100 * naming:.0f} % wrong)"
+        return f"no better than always predicting the most frequent class ({100 * baseline_error:.0f}% error)"
 
     @property
     def class_errors(self) -> list[float | None]:
-        """The same for the examples of each class; None where there are none."""
+        """The error rate of each class, or None for a class without examples."""
         wrong = Counter[int]()
-        for (own, _), times in self.taken.items():
-            wrong[own] += times
-        return [wrong[own] / n if n else None for own, n in enumerate(self.counts.tolist())]
+        for (label, _), count in self.taken.items():
+            wrong[label] += count
+        return [wrong[label] / n if n else None for label, n in enumerate(self.counts.tolist())]
 
     @property
     def confusion(self) -> Tensor:
-        """[classes, classes] int64: how many examples of each class (the row) were taken for which."""
+        """The confusion matrix, [classes, classes] int64, with true classes as rows and predictions as columns."""
         matrix = self.counts.diag()
-        for (own, predicted), times in self.taken.items():
-            matrix[own, predicted] += times
-            matrix[own, own] -= times
+        for (label, predicted), count in self.taken.items():
+            matrix[label, predicted] += count
+            matrix[label, label] -= count
         return matrix
 
     @property
     def scores(self) -> dict[str, list[float | None]]:
-        """Precision, recall and F1 of each class; None where there is nothing to divide by."""
-        right, named = self.counts.clone(), self.counts.clone()
-        for (own, predicted), times in self.taken.items():
-            right[own] -= times
-            named[own] -= times
-            named[predicted] += times
-        wholes = {"precision": named, "recall": self.counts, "f1": (named + self.counts).double() / 2}
+        """Precision, recall and F1 of each class. A score is None if its denominator is zero."""
+        correct, predictions = self.counts.clone(), self.counts.clone()
+        for (label, predicted), count in self.taken.items():
+            correct[label] -= count
+            predictions[label] -= count
+            predictions[predicted] += count
+        denominators = {"precision": predictions, "recall": self.counts, "f1": (predictions + self.counts).double() / 2}
         return {
-            name: [part / n if n else None for part, n in zip(right.tolist(), whole.tolist(), strict=True)]
-            for name, whole in wholes.items()
+            name: [hits / n if n else None for hits, n in zip(correct.tolist(), denominator.tolist(), strict=True)]
+            for name, denominator in denominators.items()
         }
 
     def as_json(self) -> dict[str, Any]:
-        """For `evaluation.json`."""
+        """Return the metrics and the worst mistakes in the format of `evaluation.json`."""
         return {
             "examples": self.examples,
             "wrong": self.wrong,
@@ -121,122 +124,134 @@ class Judgement:
             "auc": self.auc,
             "mistakes": [
                 {
-                    "row": one.row,
-                    "label": one.label,
-                    "predicted": one.predicted,
-                    "probability": round(one.probability, 6),
-                    "own_probability": round(one.own, 6),
+                    "row": mistake.row,
+                    "label": mistake.label,
+                    "predicted": mistake.predicted,
+                    "probability": round(mistake.probability, 6),
+                    "own_probability": round(mistake.own, 6),
                 }
-                for one in self.mistakes
+                for mistake in self.mistakes
             ],
         }
 
 
 @torch.no_grad()
 def judge(network: nn.Module, batches: Iterable[Batch], outputs: Outputs = "softmax") -> Judgement:
-    """Judge `network`, from [batch, features] to logits [batch, classes], by labelled batches, in one pass.
+    """Evaluate the classifier `network` in one pass over labeled batches.
 
-    There is one batch at least; labels are below the number of classes.
+    The network maps inputs [batch, features] to logits [batch, classes]. There must be at least one batch, and all
+    labels must be less than the number of classes.
     """
-    counts, taken = torch.zeros(0, dtype=torch.int64), Counter[tuple[int, int]]()
+    counts, misclassified = torch.zeros(0, dtype=torch.int64), Counter[tuple[int, int]]()
     loss, worst = 0.0, list[Mistake]()
-    ranked: list[tuple[Tensor, Tensor]] = []
+    scored_batches: list[tuple[Tensor, Tensor]] = []
     with evaluating(network):
         for batch in batches:
-            logits, labels = batch.through(network).cpu(), _labels(batch).cpu()
+            logits, labels = batch.through(network).cpu(), _require_labels(batch).cpu()
             predicted = logits.argmax(dim=1)
             missed = (predicted != labels).nonzero()[:, 0]
-            found = _mistakes(logits, labels, predicted, missed, outputs, int(counts.sum()))
-            worst = heapq.nsmallest(MOST_MISTAKES, worst + found)
-            taken.update(zip(labels[missed].tolist(), predicted[missed].tolist(), strict=True))
-            here = labels.bincount(minlength=logits.shape[1])
-            counts = here if len(counts) == 0 else counts + here
+            batch_mistakes = _find_worst_mistakes(logits, labels, predicted, missed, outputs, int(counts.sum()))
+            worst = heapq.nsmallest(MOST_MISTAKES, worst + batch_mistakes)
+            misclassified.update(zip(labels[missed].tolist(), predicted[missed].tolist(), strict=True))
+            batch_counts = labels.bincount(minlength=logits.shape[1])
+            counts = batch_counts if len(counts) == 0 else counts + batch_counts
             loss += float(LOSSES[outputs](logits, labels)) * len(batch)
             if logits.shape[1] <= MOST_CLASSES:
-                ranked.append((logits.double().log_softmax(1) if outputs == "softmax" else logits, labels))
-    auc = _auc(*map(torch.cat, zip(*ranked, strict=True))) if ranked else None
-    return Judgement(counts, taken, loss / int(counts.sum()), tuple(worst), auc)
+                scored_batches.append((logits.double().log_softmax(1) if outputs == "softmax" else logits, labels))
+    auc = _compute_auc(*map(torch.cat, zip(*scored_batches, strict=True))) if scored_batches else None
+    return Judgement(counts, misclassified, loss / int(counts.sum()), tuple(worst), auc)
 
 
-def _auc(scores: Tensor, labels: Tensor) -> float | None:
-    """How often an example of a class has a higher score for it than another example; a tie counts half.
+def _compute_auc(scores: Tensor, labels: Tensor) -> float | None:
+    """Return the macro-averaged one-vs-rest area under the ROC curve, or None if only one class occurs.
 
-    As `roc_auc_score` of scikit-learn, whose import would take longer than a small run.
+    Ties count as one half. This matches scikit-learn's `roc_auc_score`, whose import takes longer than a small run.
     """
     areas = []
-    for number, column in enumerate(scores.T):
-        own, others = column[labels == number], column[labels != number].sort().values
-        if len(own) and len(others):
-            beaten = sum(int(torch.searchsorted(others, own, right=ties).sum()) for ties in (False, True))
-            areas.append(beaten / (2 * len(own) * len(others)))
+    for label, column in enumerate(scores.T):
+        positives, negatives = column[labels == label], column[labels != label].sort().values
+        if len(positives) and len(negatives):
+            doubled_wins = sum(
+                int(torch.searchsorted(negatives, positives, right=ties).sum()) for ties in (False, True)
+            )
+            areas.append(doubled_wins / (2 * len(positives) * len(negatives)))
     return sum(areas) / len(areas) if areas else None
 
 
-def _mistakes(
-    logits: Tensor, labels: Tensor, predicted: Tensor, missed: Tensor, outputs: Outputs, before: int
+def _find_worst_mistakes(
+    logits: Tensor, labels: Tensor, predicted: Tensor, missed: Tensor, outputs: Outputs, row_offset: int
 ) -> list[Mistake]:
-    """The worst of those at the rows `missed`; `before` is the number of examples before this batch."""
-    chosen = logits[missed].double()
-    chances = (chosen.softmax(dim=1) if outputs == "softmax" else chosen.sigmoid()).nan_to_num()
-    own, order = chances.gather(1, labels[missed, None])[:, 0].sort(stable=True)
-    own, order = own[:MOST_MISTAKES], order[:MOST_MISTAKES]
+    """Return the worst mistakes among the misclassified rows `missed` of one batch.
+
+    `row_offset` is the number of examples in earlier batches.
+    """
+    missed_logits = logits[missed].double()
+    probabilities = (missed_logits.softmax(dim=1) if outputs == "softmax" else missed_logits.sigmoid()).nan_to_num()
+    true_probabilities, order = probabilities.gather(1, labels[missed, None])[:, 0].sort(stable=True)
+    true_probabilities, order = true_probabilities[:MOST_MISTAKES], order[:MOST_MISTAKES]
     rows = missed[order]
-    taken = chances[order].gather(1, predicted[rows, None])[:, 0]
-    columns = (own, rows + before, labels[rows], predicted[rows], taken)
+    predicted_probabilities = probabilities[order].gather(1, predicted[rows, None])[:, 0]
+    columns = (true_probabilities, rows + row_offset, labels[rows], predicted[rows], predicted_probabilities)
     return [Mistake(*row) for row in zip(*(column.tolist() for column in columns), strict=True)]
 
 
-def _labels(batch: Batch) -> Tensor:
+def _require_labels(batch: Batch) -> Tensor:
     if batch.y is None:
-        raise ValueError("a classifier is judged by labelled examples, but these have no labels.")
+        raise ValueError("Cannot evaluate a classifier on examples without labels. Provide labeled examples.")
     return batch.y
 
 
-# Whether a classifier learns anything: its losses, next to that of naming classes as often as they occur.
-
-
-EARLY, STEPS = 3, 150  # epochs without any learning, and steps in all, after which a word is due
-_SLIGHT = 0.02  # of that loss: what a network is better by that has not learnt anything
-_LEARNT = 0.9  # of it: from below that on a network has
+EARLY, STEPS = 3, 150  # warn after this number of epochs without progress, and this total number of steps
+_MIN_IMPROVEMENT = 0.02  # a loss less than this fraction below the guessing loss counts as no progress
+_LEARNED_RATIO = 0.9  # a loss below this fraction of the guessing loss shows that the network has learned
 
 
 def loss_of_guessing(labels: Tensor, classes: int, outputs: Outputs) -> float:
-    """The cross-entropy of outputs that are the frequencies of `labels` [n] or [n, classes], whatever an example is."""
-    several = labels.dim() > 1
-    often = labels.double().mean(0) if several else torch.bincount(labels.long(), minlength=classes) / len(labels)
-    found = -torch.xlogy(often, often).sum()
-    if outputs == "logistic" or several:  # each class for itself
-        found -= torch.xlogy(1 - often, 1 - often).sum()
-    return float(found)
+    """Return the cross-entropy of a baseline that ignores its input and predicts the class frequencies of `labels`.
+
+    `labels` has shape [n], or [n, classes] for multilabel targets.
+    """
+    multilabel = labels.dim() > 1
+    frequencies = (
+        labels.double().mean(0) if multilabel else torch.bincount(labels.long(), minlength=classes) / len(labels)
+    )
+    entropy = -torch.xlogy(frequencies, frequencies).sum()
+    if outputs == "logistic" or multilabel:  # each class is a separate binary prediction
+        entropy -= torch.xlogy(1 - frequencies, 1 - frequencies).sum()
+    return float(entropy)
 
 
 class AgainstGuessing:
-    """Follows the epochs of a classifier's training.
+    """A per-epoch check that warns when a classifier's training loss is no better than guessing.
 
     Args:
-        guessing: the loss of one that has learnt nothing.
-        rate: the learning rate, if there is one.
-        pretrained: whether the network began with layers that had learnt by themselves.
+        guessing: Loss of a baseline that predicts the class frequencies.
+        rate: Learning rate, or None if the optimizer has none.
+        pretrained: Whether the network started from layers with unsupervised pretraining.
     """
 
     def __init__(self, guessing: float, rate: float | None, *, pretrained: bool = False) -> None:
-        self._guessing, self._rate, self._pretrained = guessing, rate, pretrained
-        self._least, self._best, self._idle = math.inf, 0, 0
+        self._guessing_loss, self._rate, self._pretrained = guessing, rate, pretrained
+        self._best_loss, self._best_epoch, self._stalled_epochs = math.inf, 0, 0
 
     def __call__(self, epoch: int, steps: int, loss: float, *, last: bool) -> str:
-        """What is to be said after `epoch`, as `Watch` has it."""
-        if loss < self._least:
-            self._least, self._best = loss, epoch
-        self._idle = self._idle + 1 if loss >= (1 - _SLIGHT) * self._guessing else 0
-        if self._idle < EARLY or (steps < STEPS and not last):
+        """Record the training `loss` of `epoch`, and return a warning if it has stayed at the level of guessing.
+
+        Return "" otherwise. This implements `ProgressCheck`.
+        """
+        if loss < self._best_loss:
+            self._best_loss, self._best_epoch = loss, epoch
+        self._stalled_epochs = self._stalled_epochs + 1 if loss >= (1 - _MIN_IMPROVEMENT) * self._guessing_loss else 0
+        if self._stalled_epochs < EARLY or (steps < STEPS and not last):
             return ""
         state = f"no better than guessing after epoch {epoch} (loss {loss:.3g})"
-        if self._least < _LEARNT * self._guessing:
-            return f"{state}, nor as epoch {self._best}: use a lower learning rate{self._as('try', 1 / 3)}"
+        if self._best_loss < _LEARNED_RATIO * self._guessing_loss:
+            hint = self._format_rate_hint("try", 1 / 3)
+            return f"{state}, and worse than in epoch {self._best_epoch}: use a lower learning rate{hint}"
         if self._pretrained:
             return f"{state}: pretrain for more epochs"
-        return f"{state}: use more epochs, or another learning rate{self._as('now', 1)}"
+        return f"{state}: train for more epochs, or change the learning rate{self._format_rate_hint('currently', 1)}"
 
-    def _as(self, word: str, factor: float) -> str:
-        """The learning rate times `factor`, if there is one."""
+    def _format_rate_hint(self, word: str, factor: float) -> str:
+        """Format the learning rate times `factor` as a hint such as " (try 0.03)", or return "" if there is no rate."""
         return "" if self._rate is None else f" ({word} {self._rate * factor:.1g})"

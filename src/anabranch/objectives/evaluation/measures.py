@@ -1,4 +1,4 @@
-"""How good a model is on a set of examples: a classifier's errors and loss, an RBM's reconstructions."""
+"""Evaluation of a model over a whole dataset: loss, classification error, custom metrics and reconstruction error."""
 
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -20,49 +20,47 @@ from anabranch.models.rbm import bernoulli
 from anabranch.objectives import Loss, Outputs
 from anabranch.types import Batch
 
-# The loss of a whole data set from the outputs of its batches, without keeping more outputs than necessary.
-
-
-MOST_BYTES = 2**29  # of outputs that are kept for a loss whose divisor is unknown
-GROUP_BYTES = 2**24  # of outputs that are kept for any loss
+MOST_BYTES = 2**29  # limit on the buffered outputs for a loss whose divisor is unknown
+GROUP_BYTES = 2**24  # outputs are buffered up to this size for any loss
 
 Divisor = Callable[[Tensor], float]
-"""Maps targets to the number by which a loss divides its sum."""
+"""Function that maps targets to the denominator of a mean loss, such as the number of labels that are not ignored."""
 
 
 class RunningLoss:
-    """Accumulator of the value that `loss` has for all examples together.
+    """Accumulator that computes a loss over a whole dataset from the model outputs of its batches.
 
-    The mean over batches is wrong for a loss that ignores labels or weights classes. So the loss gets many batches at
-    once, and such groups are weighted by the loss's divisor, which is found by comparing a group with its halves. If
-    none of the usual divisors fits, groups grow to `most` bytes and are weighted by their examples.
+    Averaging over batches is wrong for a loss that ignores labels or weights classes. So the loss is evaluated on
+    groups of many batches, and each group is weighted by the loss's divisor. The divisor is identified by comparing the
+    loss of a group with the losses of its halves. If no common divisor matches, groups grow to `max_bytes` bytes of
+    outputs and are weighted by their number of examples.
     """
 
-    def __init__(self, loss: Loss, most: int = MOST_BYTES) -> None:
-        self._loss, self._most = loss, most
+    def __init__(self, loss: Loss, max_bytes: int = MOST_BYTES) -> None:
+        self._loss, self._max_bytes = loss, max_bytes
         self._outputs: list[Any] = []
         self._targets: list[Tensor] = []
         self._bytes = 0
-        self._divisors: list[Divisor] | None = None  # those that fit so far, the likeliest first
+        self._divisors: list[Divisor] | None = None  # the remaining candidates, most likely first
         self._groups: list[tuple[float, dict[Divisor, float]]] = []
 
     def add(self, output: Any, targets: Tensor) -> None:
         """Add the output and the targets of one batch."""
         if self._divisors is None:
-            self._divisors = list(_usual_divisors(self._loss, targets))
+            self._divisors = list(_iter_candidate_divisors(self._loss, targets))
         self._outputs.append(output)
         self._targets.append(targets)
         leaves = [leaf for leaf in tree_leaves(output) if leaf is not None]
         self._bytes += sum(leaf.nbytes for leaf in leaves if isinstance(leaf, Tensor))
         # Other objects, such as a transformer's cache, cannot be joined and may hold all activations.
-        if self._bytes > self._most or not all(isinstance(leaf, Tensor) for leaf in leaves):
+        if self._bytes > self._max_bytes or not all(isinstance(leaf, Tensor) for leaf in leaves):
             self._flush()
         elif self._bytes > GROUP_BYTES and self._divisors and sum(map(len, self._targets)) > 1:
             self._join()
             for joined, y in zip(self._outputs, self._targets, strict=True):
                 self._check_divisors(joined, y)
-                if not (self._groups or y.is_floating_point()):  # before the first outputs are dropped for good
-                    self._check_divisors(joined, _with_unlike_halves(y))
+                if not (self._groups or y.is_floating_point()):  # test harder before any outputs are discarded
+                    self._check_divisors(joined, _make_unbalanced_targets(y))
             if self._divisors:
                 self._flush(checked=True)
 
@@ -97,7 +95,10 @@ class RunningLoss:
         self._outputs, self._targets, self._bytes = [], [], 0
 
     def _check_divisors(self, output: Any, targets: Tensor) -> None:
-        """Drop the divisors with which the losses of two halves do not add up to the loss of the whole."""
+        """Discard the candidate denominators of the mean loss that do not match this loss function.
+
+        A candidate matches if the losses of the two halves of the batch, weighted by it, average to the batch's loss.
+        """
         count = len(targets)
         if count < 2 or not self._divisors:
             return
@@ -105,10 +106,10 @@ class RunningLoss:
         try:
             joint = self._value(output, targets)
             values = [
-                self._value(tree_map_only(Tensor, partial(_rows_of, half, count), output), targets[half])
+                self._value(tree_map_only(Tensor, partial(_select_rows, half, count), output), targets[half])
                 for half in halves
             ]
-        except Exception:  # a user's loss may raise anything, and then shows nothing
+        except Exception:  # a user's loss may raise anything, which makes the test inconclusive
             return
 
         floats = [x for x in tree_leaves(output) if isinstance(x, Tensor) and x.is_floating_point()]
@@ -126,10 +127,9 @@ class RunningLoss:
 
 
 def join_outputs(outputs: Sequence[Any], sizes: Sequence[int]) -> Any:
-    """Concatenate a module's outputs, which may be nested, for batches of these `sizes`.
+    """Concatenate a module's outputs, which may be nested, from batches with the sizes `sizes`.
 
-    Raises:
-        RuntimeError, TypeError, ValueError: the outputs differ in their shapes, or have no batch axis.
+    Outputs with incompatible shapes or without a batch axis raise RuntimeError, TypeError or ValueError.
     """
     return outputs[0] if len(outputs) == 1 else tree_map(partial(_join, sizes), *outputs)
 
@@ -138,23 +138,30 @@ def _join(sizes: Sequence[int], *parts: Any) -> Tensor | None:
     if all(part is None for part in parts):
         return None
     if not all(isinstance(part, Tensor) and part.ndim for part in parts):
-        raise TypeError(f"Cannot join the outputs of several batches: {type(parts[0]).__name__} has no batch axis.")
+        raise TypeError(
+            f"Cannot concatenate model outputs across batches: a {type(parts[0]).__name__} has no batch axis."
+        )
     pairs = list(zip(parts, sizes, strict=True))
     if any(len(part) != size for part, size in pairs):
         if all(part.ndim > 2 and part.shape[1] == size for part, size in pairs):  # as recurrent layers return them
             return torch.cat(parts, 1)
         if any(len(part) * sizes[0] != len(parts[0]) * size for part, size in pairs):  # not [batch * time, ...]
-            raise ValueError(f"Cannot join the outputs of several batches: {list(parts[0].shape)} has no batch axis.")
+            raise ValueError(
+                f"Cannot concatenate model outputs across batches: shape {list(parts[0].shape)} has no batch axis."
+            )
     return torch.cat(parts)
 
 
-def _rows_of(rows: slice, count: int, x: Tensor) -> Tensor:
-    """Select `rows` of `count` examples from [batch, ...] or [batch * time, ...]."""
+def _select_rows(rows: slice, count: int, x: Tensor) -> Tensor:
+    """Select the examples `rows` from `x`, which has shape [count, ...] or [count * time, ...]."""
     return x if not x.ndim or len(x) % count else x.reshape(count, -1, *x.shape[1:])[rows].flatten(0, 1)
 
 
-def _with_unlike_halves(targets: Tensor) -> Tensor:
-    """Give one half the lowest class and the other the highest. Class weights may balance in the true halves."""
+def _make_unbalanced_targets(targets: Tensor) -> Tensor:
+    """Return a copy of `targets` with the lowest class in the first half and the highest class in the second.
+
+    This reveals class weights in a loss, even if they happen to have the same sum in both halves of the real targets.
+    """
     if not len(classes := targets[targets >= 0]):
         return targets
     changed = torch.full_like(targets, int(classes.max()))
@@ -162,21 +169,24 @@ def _with_unlike_halves(targets: Tensor) -> Tensor:
     return changed.where(targets >= 0, targets)
 
 
-def _usual_divisors(loss: Loss, targets: Tensor) -> Iterator[Divisor]:
+def _iter_candidate_divisors(loss: Loss, targets: Tensor) -> Iterator[Divisor]:
     if not targets.is_floating_point():
         options = getattr(loss, "keywords", {})  # of a partial
         ignored = options.get("ignore_index", getattr(loss, "ignore_index", -100))
         if isinstance(weight := options.get("weight", getattr(loss, "weight", None)), Tensor):
-            yield partial(_class_weights, weight.detach(), ignored)
+            yield partial(_sum_class_weights, weight.detach(), ignored)
         yield lambda y: float((y != ignored).sum())
         if targets.ndim > 1:
             yield lambda y: float((y[:, 1:] != ignored).sum())  # a language model predicts the next token
-            yield lambda y: float((y != 0).sum())  # the usual id of padding
+            yield lambda y: float((y != 0).sum())  # 0 is the most common padding ID
     yield len
 
 
-def _class_weights(weight: Tensor, ignored: int, targets: Tensor) -> float:
-    """Sum the weights of the targets. Those that are no class count for nothing: `weight` may mean something else."""
+def _sum_class_weights(weight: Tensor, ignored: int, targets: Tensor) -> float:
+    """Return the sum of the class weights of `targets`, skipping ignored labels.
+
+    Labels that are out of range are skipped, too, because a custom loss may use `weight` for something else.
+    """
     classes = targets[(targets != ignored) & (targets >= 0) & (targets < weight.numel())].long()
     return float(weight.flatten().to(targets.device)[classes].sum())
 
@@ -184,12 +194,12 @@ def _class_weights(weight: Tensor, ignored: int, targets: Tensor) -> float:
 CHUNK = 2000  # examples in one forward pass of a built-in model
 
 Metric = Callable[[Any, Tensor], Any]
-"""(outputs, targets), of all examples, to a number, or a tensor with one."""
+"""Function that maps the outputs and targets of all examples to a number or a one-element tensor."""
 
 
 @torch.no_grad()
 def classification_error(network: nn.Module, batches: Iterable[Batch]) -> float:
-    """The fraction of labelled examples whose largest logit is not their label's."""
+    """Return the fraction of examples whose predicted class (the largest logit) differs from their label."""
     wrong, total = 0, 0
     with evaluating(network):
         for batch in batches:
@@ -200,12 +210,12 @@ def classification_error(network: nn.Module, batches: Iterable[Batch]) -> float:
 
 @dataclass(frozen=True)
 class LayerFit:
-    """How an RBM of a stack fits what the RBMs below it make of the examples; means over these.
+    """Metrics of how well one layer of a DBN models the activations of the layer below, averaged over examples.
 
     Attributes:
-        reconstruction_error: squared, summed over the visible units, of a mean-field pass up and down again.
-        pseudo_log_likelihood: estimated, in nats, of binary states drawn from the visible activities; None for
-            Gaussian units, and where the layer is no RBM.
+        reconstruction_error: Squared error of a mean-field pass up and down again, summed over the visible units.
+        pseudo_log_likelihood: Estimate, in nats, for binary states sampled from the visible activations. None if the
+            visible units are not Bernoulli, or if the layer is not an RBM.
     """
 
     reconstruction_error: float
@@ -214,12 +224,13 @@ class LayerFit:
 
 @torch.no_grad()
 def layer_fits(dbn: DBN, batches: Iterable[Batch], generator: torch.Generator | None) -> tuple[list[LayerFit], float]:
-    """Each layer's fit, lowest first; and the squared error of a pass through all of them and back to the input.
+    """Return the metrics of each layer of `dbn`, lowest first, and the reconstruction error of the whole stack.
 
-    The `generator` is for the pseudo-likelihoods: without one there are none, as of autoencoders.
+    The latter is the squared error per example of a pass up through all layers and back to the input. The
+    pseudo-likelihoods are sampled with `generator`. Pass None to skip them, as for autoencoders.
     """
     errors, likelihoods = torch.zeros(2, len(dbn.layers), dtype=torch.float64)
-    through, total = 0.0, 0
+    stack_error, total = 0.0, 0
     for batch in batches:
         v = batch.x
         for number, rbm in enumerate(dbn.layers):
@@ -227,18 +238,18 @@ def layer_fits(dbn: DBN, batches: Iterable[Batch], generator: torch.Generator | 
             if generator is not None and rbm.units == "bernoulli":
                 likelihoods[number] += rbm.pseudo_likelihood(bernoulli(v, generator), generator).double().sum()
             v = rbm(v)
-        through += float((batch.x - dbn.down_from(v, len(dbn.layers))).square().sum(dtype=torch.float64))
+        stack_error += float((batch.x - dbn.down_from(v, len(dbn.layers))).square().sum(dtype=torch.float64))
         total += len(batch)
     fits = [
         LayerFit(error / total, likelihood / total if generator is not None and rbm.units == "bernoulli" else None)
         for error, likelihood, rbm in zip(errors.tolist(), likelihoods.tolist(), dbn.layers, strict=True)
     ]
-    return fits, through / total
+    return fits, stack_error / total
 
 
-def mean_loss(network: nn.Module, loss: Loss, batches: Iterable[Batch], most: int = MOST_BYTES) -> float:
-    """Compute the value of `loss` for all examples with targets, keeping at most `most` bytes of outputs."""
-    running = RunningLoss(loss, most)
+def mean_loss(network: nn.Module, loss: Loss, batches: Iterable[Batch], max_bytes: int = MOST_BYTES) -> float:
+    """Return the `loss` of `network` over all batches that have targets, buffering about `max_bytes` of outputs."""
+    running = RunningLoss(loss, max_bytes)
     with evaluating(network):
         for batch in batches:
             if batch.y is not None:
@@ -249,7 +260,10 @@ def mean_loss(network: nn.Module, loss: Loss, batches: Iterable[Batch], most: in
 
 
 def measured(network: nn.Module, metric: Metric, batches: Iterable[Batch]) -> float | None:
-    """Compute `metric` of all outputs and targets, on the CPU. Return None if the result is not finite."""
+    """Return `metric` of the network's outputs and the targets of all batches, or None if it is not finite.
+
+    The metric is computed on the CPU.
+    """
     outputs, targets = list[Any](), list[Tensor]()
     with evaluating(network), torch.no_grad():
         for batch in batches:
@@ -264,9 +278,10 @@ def measured(network: nn.Module, metric: Metric, batches: Iterable[Batch]) -> fl
 def squared_output_error(
     network: nn.Module, batches: Iterable[Batch], outputs: Outputs = "softmax"
 ) -> tuple[float, int]:
-    """Sum over labelled examples and classes of (output - target)², and the number of terms.
+    """Return the sum of (output - target)² over all labeled examples and classes, and the number of terms in it.
 
-    The root of their ratio is the RMS error that De Filippo De Grazia et al. 2012 stop back-propagation by.
+    The square root of their ratio is the RMS error, which De Filippo De Grazia et al. 2012 use as the stopping
+    criterion of backpropagation.
     """
     squared, terms = 0.0, 0
     with evaluating(network):
@@ -282,11 +297,11 @@ def squared_output_error(
     return squared, terms
 
 
-_COLLATED_BYTES = 2**24  # of the examples that are collated together
+_COLLATED_BYTES = 2**24  # approximate limit on the size of the examples that are collated together
 
 
 def evaluation_batches(examples: Examples, dtype: torch.dtype, rows: Tensor | None = None) -> Iterator[Batch]:
-    """Yield `examples`, or their `rows`, in order and in batches of at most `examples.max_batch`."""
+    """Iterate in order over `examples`, or over only the indices `rows`, in batches of at most `examples.max_batch`."""
     size = examples.max_batch
     if size is None and rows is None:
         return examples.chunks(CHUNK, dtype)
@@ -294,35 +309,39 @@ def evaluation_batches(examples: Examples, dtype: torch.dtype, rows: Tensor | No
     if size is None:
         return (examples.take(index, dtype) for index in torch.split(rows, CHUNK))
     if isinstance(examples, Asked) and examples.loose:
-        return _collated_together(examples, dtype, rows, size)
+        return _iter_jointly_collated(examples, dtype, rows, size)
     return (examples.take(index, dtype) for index in _split_evenly(rows, size))
 
 
 def count_batches(examples: Examples) -> int:
-    """Return the number of `evaluation_batches` of examples in arrays."""
+    """Return the number of batches that `evaluation_batches` yields for array-backed `examples`."""
     return -(-len(examples) // (examples.max_batch or CHUNK))
 
 
 def _split_evenly(rows: Tensor, size: int) -> Sequence[Tensor]:
-    """Avoid a last batch of one example, as training does: some modules cannot take it."""
+    """Split `rows` into nearly equal batches of at most `size`.
+
+    As in training, this avoids a last batch with a single example, which some modules reject.
+    """
     return rows.tensor_split(-(-len(rows) // size))
 
 
-def _collated_together(examples: Examples, dtype: torch.dtype, rows: Tensor, size: int) -> Iterator[Batch]:
-    """Collate many batches at once and then split them.
+def _iter_jointly_collated(examples: Examples, dtype: torch.dtype, rows: Tensor, size: int) -> Iterator[Batch]:
+    """Yield batches of at most `size` examples, by collating many examples at once and splitting the result.
 
-    Only the user's `collate_fn` knows how to pad. Padded alike, outputs and targets can be joined for a loss or metric.
+    Only the user's `collate_fn` knows how to pad. Batches that are collated together have equal padding, so their
+    outputs and targets can be concatenated for a loss or metric.
     """
     first = examples.take(rows[:size], dtype)
-    nbytes = sum(x.nbytes for x in _tensors(first))
-    together = max(size, min(CHUNK, _COLLATED_BYTES // max(nbytes, 1) * size))
-    for chunk in _split_evenly(rows, together):
+    nbytes = sum(x.nbytes for x in _get_batch_tensors(first))
+    chunk_size = max(size, min(CHUNK, _COLLATED_BYTES // max(nbytes, 1) * size))
+    for chunk in _split_evenly(rows, chunk_size):
         batch = examples.take(chunk, dtype)
-        if all(x.shape[:1] == chunk.shape for x in _tensors(batch)):
+        if all(x.shape[:1] == chunk.shape for x in _get_batch_tensors(batch)):
             yield from batch.split(-(-len(chunk) // size))
         else:  # the examples are not on the first axis
             yield from (examples.take(index, dtype) for index in _split_evenly(chunk, size))
 
 
-def _tensors(batch: Batch) -> tuple[Tensor, ...]:
+def _get_batch_tensors(batch: Batch) -> tuple[Tensor, ...]:
     return batch.tensors if batch.y is None else (*batch.tensors, batch.y)

@@ -1,13 +1,15 @@
-"""The partition function of an RBM, and the log-likelihoods and bounds that follow from it.
+"""The partition function Z of an RBM, the log-likelihood of an RBM, and a lower bound on that of a DBN.
 
-AIS is that of Salakhutdinov & Murray 2008, on the way of `models/gibbs.py`, with the hidden units summed out:
+Annealed importance sampling (AIS) follows Salakhutdinov & Murray 2008. It uses the annealing path of `models/gibbs.py`,
+with the hidden units summed out:
 
     v ~ p_0;  for each next β:  w += log p*_β(v) - log p*_before(v);  one Gibbs step at β;      Z ≈ Z_0 · mean(exp w)
 
-A mode that no run finds makes Z too low, and the likelihood too high, however narrow the interval. So runs also go
-back from β = 1 to 0. From exact samples the mean of their w lies above log Z/Z_0. There are none; ours begin where the
-forward runs ended, at examples, and at random states, after Gibbs steps, and the group with the highest mean counts.
-That shows a missed mode if a chain begins in it: it is a check, and no proof.
+If all runs miss a mode, Z is underestimated and the likelihood overestimated, however narrow the confidence interval.
+So reverse runs also anneal from β = 1 to 0. If they started from exact samples, the mean of their w would be an upper
+bound on log Z/Z_0. Exact samples are not available, so three groups of reverse runs start, after some Gibbs steps, from
+the final states of the forward runs, from examples, and from random states. The group with the highest mean is used.
+This detects a missed mode only if a chain starts in it, so it is a check and not a proof.
 """
 
 import copy
@@ -35,26 +37,32 @@ from anabranch.utils.status import with_progress
 from anabranch.utils.torch_modes import with_default_modes
 
 RUNS, STEPS = 100, 10_000
-MOST_EXACT = 25  # units of the smaller layer
-_MOST_TERMS = 2**30  # of a sum that has no kernel
-_BLOCK = 10  # units whose states are summed at once
-_LARGEST = 700.0  # exponent of a float64
-_APART, _OUTLIER = 1.0, 10.0  # nats above the estimate: of the other side, and of any run of it
-_LEAST_EFFECTIVE = 10  # runs; with fewer, three standard errors reach Z itself
+MOST_EXACT = 25  # Z is computed exactly if the smaller layer has at most this number of units
+_MAX_TERMS = 2**30  # limit on the terms of an exact sum for which there is no compiled kernel
+_BLOCK_UNITS = 10  # number of units whose states are summed at once
+_MAX_EXPONENT = 700.0  # exp() of a larger value is close to overflowing float64
+_MAX_REVERSE_GAP, _MAX_OUTLIER_GAP = (
+    1.0,
+    10.0,
+)  # tolerated nats from the estimate to the reverse estimate, and to any one reverse run
+_MIN_EFFECTIVE_RUNS = 10  # with fewer effective runs, three standard errors are as large as Z itself
 
 
 @dataclass(frozen=True)
 class LogPartition:
-    """Log Z, in nats; `float` gives it, and `str` says whether it may be quoted.
+    """The log partition function (log Z) of an RBM in nats, with diagnostics of its reliability.
+
+    The value is exact, or estimated by annealed importance sampling (AIS). `float()` returns the value, and `str()`
+    returns a summary that says whether likelihoods based on it are reliable.
 
     Attributes:
-        value: exact, or estimated.
-        runs: of AIS; 0 where it is exact.
-        steps: of each.
-        standard_error: of Z, as a part of Z: nearly that of `value`.
-        effective_runs: how many equal weights would tell as much.
-        upper: the estimate from the other side, which lies above on average; None where no run went back.
-        highest: that of the single run back which says most.
+        value: Exact or estimated log Z.
+        runs: Number of AIS runs, or 0 if the value is exact.
+        steps: Number of annealing steps per run.
+        standard_error: Relative standard error of Z, which approximates the standard error of `value`.
+        effective_runs: Effective sample size of the importance weights.
+        upper: Estimate of log Z from reverse AIS, which tends to be too high. None if there were no reverse runs.
+        highest: Highest estimate of log Z from a single reverse run. None if there were no reverse runs.
     """
 
     value: float
@@ -70,35 +78,35 @@ class LogPartition:
 
     @property
     def interval(self) -> tuple[float, float]:
-        """Log(Z ± 3 standard errors); -∞ where these exceed Z."""
+        """The confidence interval log(Z ± 3 standard errors). The lower end is -∞ if 3 standard errors reach Z."""
         width = 3 * self.standard_error
         return self.value + math.log1p(-width) if width < 1 else -math.inf, self.value + math.log1p(width)
 
     @property
     def doubt(self) -> str:
-        """Why it may not be quoted; nothing where it may."""
+        """The reason why this estimate of log Z is unreliable, or "" if it is exact or passed all checks."""
         if not self.runs:
             return ""
         if self.upper is None or self.highest is None:
-            return "it was not checked from the other side"
-        if abs(self.upper - self.value) > _APART:
-            return f"the two sides are {abs(self.upper - self.value):.1f} nats apart"
-        if self.highest - self.value > _OUTLIER:
-            return "a run from the other side has found a mode that was missed"
-        return "too few runs count" if self.effective_runs < _LEAST_EFFECTIVE else ""
+            return "it was not checked with reverse AIS"
+        if abs(self.upper - self.value) > _MAX_REVERSE_GAP:
+            return f"the forward and reverse estimates are {abs(self.upper - self.value):.1f} nats apart"
+        if self.highest - self.value > _MAX_OUTLIER_GAP:
+            return "a reverse run found a mode that the forward runs missed"
+        return "the effective number of runs is too small" if self.effective_runs < _MIN_EFFECTIVE_RUNS else ""
 
     def __str__(self) -> str:
         if not self.runs:
-            return f"log Z = {self.value:.3f} is exact: the likelihood may be quoted."
-        other = "" if self.upper is None else f"; {self.upper:.2f} from the other side"
+            return f"log Z = {self.value:.3f} is exact, so the likelihood is reliable."
+        reverse = "" if self.upper is None else f"; reverse AIS gives {self.upper:.2f}"
         low, high = self.interval
-        found = (
-            f"log Z = {self.value:.2f} ({low:.2f} to {high:.2f}) by {self.runs} runs of AIS with {self.steps:,} steps, "
-            f"worth {self.effective_runs:.0f}{other}."
+        summary = (
+            f"log Z = {self.value:.2f} ({low:.2f} to {high:.2f}) from {self.runs} AIS runs of {self.steps:,} steps "
+            f"({self.effective_runs:.0f} effective runs){reverse}."
         )
         if self.doubt:
-            return f"{found} Do not quote the likelihood, for {self.doubt}: use more steps."
-        return f"{found} The two sides meet: the likelihood may be quoted as an estimate by AIS."
+            return f"{summary} The likelihood is unreliable because {self.doubt}. Use more annealing steps."
+        return f"{summary} Both directions agree, so the likelihood can be reported as an AIS estimate."
 
 
 @torch.no_grad()
@@ -110,91 +118,147 @@ def log_partition(
     runs: int = RUNS,
     steps: int = STEPS,
     seed: int = 0,
-    most_exact: int = MOST_EXACT,
+    max_exact_units: int = MOST_EXACT,
     checked: bool = True,
+    most_exact: int = MOST_EXACT,  # deprecated
 ) -> LogPartition:
-    """Log Z of `rbm`, which is on the CPU.
+    """Compute the log partition function (log Z) of an RBM, exactly if the RBM is small and otherwise by sampling.
+
+    The sampling method is annealed importance sampling (AIS).
 
     Args:
-        rbm: with any visible units.
-        examples: [n, visible], like those that it has learnt: AIS begins at their means, and is checked from them.
-        runs: of AIS.
-        steps: of each.
-        seed: of their noise.
-        most_exact: it is summed if a layer has no more states than so many binary units.
-        checked: whether runs go back, too.
+        rbm: RBM on the CPU, with any type of visible units.
+        examples: Examples that resemble the training data, [n, visible]. AIS starts from a distribution with their
+            means, and some reverse runs start from them. Default: samples from the RBM.
+        runs: Number of AIS runs.
+        steps: Number of annealing steps per run.
+        seed: Seed for the sampling.
+        max_exact_units: Z is summed exactly if a layer has at most `2**max_exact_units` states and the sum is not too
+            expensive. Pass 0 to always use AIS.
+        checked: Whether to check the estimate by also running AIS in reverse.
+        most_exact: Deprecated alias of `max_exact_units`.
 
     Raises:
-        UsageError: there are too few runs or steps.
+        UsageError: If `runs` is less than 3 or `steps` is less than 1.
+
+    Example:
+        An RBM whose parameters are all zero is uniform over its 2**10 states, so log Z is 10 log 2.
+
+        >>> from anabranch import log_partition
+        >>> from anabranch.models import RBM
+        >>> rbm = RBM(6, 4, std=0.0)
+        >>> print(log_partition(rbm))
+        log Z = 6.931 is exact, so the likelihood is reliable.
+        >>> estimate = log_partition(rbm, steps=100, max_exact_units=0)
+        >>> round(float(estimate), 1), estimate.runs
+        (6.9, 100)
     """
+    if most_exact != MOST_EXACT:
+        max_exact_units = most_exact
     if runs < 3 or steps < 1:
-        raise UsageError(f"annealing needs 3 runs and 1 step or more, not {runs} and {steps}: try {RUNS} and {STEPS}.")
-    if (exact := _exact(copy.deepcopy(rbm).double(), most_exact)) is not None:
+        raise UsageError(
+            f"Annealed importance sampling needs at least 3 runs and 1 step, but got runs={runs} and steps={steps}. "
+            f"Try {RUNS} runs and {STEPS} steps."
+        )
+    if (exact := _compute_exact_log_z(copy.deepcopy(rbm).double(), max_exact_units)) is not None:
         return LogPartition(exact)
     gibbs = Gibbs(rbm, seed)
     noise = rbm.random_visible(runs, gibbs.generator)
     examples = gibbs.run(noise, 100) if examples is None else examples.to(noise.dtype)
     gibbs.base = rbm.field_for(examples.mean(0), least=0.01)
-    base = float(rbm.log_normaliser(gibbs.base[None].double())) + rbm.hidden * math.log(2)
+    base_log_z = float(rbm.log_normaliser(gibbs.base[None].double())) + rbm.hidden * math.log(2)
     betas = np.interp(np.linspace(0, 14_500, steps + 1), (0, 500, 4_500, 14_500), (0, 0.5, 0.9, 1)).tolist()
-    w, ends = _anneal(gibbs, rbm.drawn_in(gibbs.base.expand(runs, -1), gibbs.generator), betas)
-    shares = w.softmax(0)
-    found = base + float(w.logsumexp(0)) - math.log(runs), runs, steps, float(shares.std()) * math.sqrt(runs)
-    effective = 1 / float(shares.square().sum())
+    log_weights, final_states = _anneal(gibbs, rbm.drawn_in(gibbs.base.expand(runs, -1), gibbs.generator), betas)
+    weights = log_weights.softmax(0)
+    estimate = (
+        base_log_z + float(log_weights.logsumexp(0)) - math.log(runs),
+        runs,
+        steps,
+        float(weights.std()) * math.sqrt(runs),
+    )
+    effective = 1 / float(weights.square().sum())
     if not checked:
-        return LogPartition(*found, effective)
-    each = runs // 3
-    ends = ends[torch.multinomial(shares, each, replacement=True, generator=gibbs.generator)]
-    starts = torch.cat([ends, examples[torch.randint(len(examples), [each], generator=gibbs.generator)], noise[:each]])
-    back = base - _anneal(gibbs, gibbs.run(starts, 1 + steps // 10), betas[::-1])[0]
-    return LogPartition(*found, effective, float(back.view(3, each).mean(1).max()), float(back.max()))
+        return LogPartition(*estimate, effective)
+    group_size = runs // 3
+    final_states = final_states[torch.multinomial(weights, group_size, replacement=True, generator=gibbs.generator)]
+    starts = torch.cat(
+        [
+            final_states,
+            examples[torch.randint(len(examples), [group_size], generator=gibbs.generator)],
+            noise[:group_size],
+        ]
+    )
+    reverse_estimates = base_log_z - _anneal(gibbs, gibbs.run(starts, 1 + steps // 10), betas[::-1])[0]
+    return LogPartition(
+        *estimate, effective, float(reverse_estimates.view(3, group_size).mean(1).max()), float(reverse_estimates.max())
+    )
 
 
 def _anneal(gibbs: Gibbs, v: Tensor, betas: list[float]) -> tuple[Tensor, Tensor]:
-    """The log weights [runs] of states `v` of the first β, on their way to the last; and where they end."""
+    """Anneal the visible states `v` through the inverse temperatures `betas`.
+
+    Return the log importance weights [runs] and the final states.
+    """
     w, slope = torch.zeros(len(v), dtype=torch.float64), gibbs.rbm.bias_field - gibbs.base
-    for before, beta in with_progress(pairwise(betas), len(betas) - 1, "annealing back" if betas[0] else "annealing"):
+    label = "reverse annealing" if betas[0] else "annealing"
+    for previous_beta, beta in with_progress(pairwise(betas), len(betas) - 1, label):
         activation = gibbs.activation(v)
-        now = beta * activation
-        w += F.softplus(now).sub_(F.softplus(activation.mul_(before))).sum(1).addmv_(v, slope, alpha=beta - before)
-        v = gibbs.visible(gibbs.binary(now), beta)
+        scaled_activation = beta * activation
+        w += (
+            F.softplus(scaled_activation)
+            .sub_(F.softplus(activation.mul_(previous_beta)))
+            .sum(1)
+            .addmv_(v, slope, alpha=beta - previous_beta)
+        )
+        v = gibbs.visible(gibbs.binary(scaled_activation), beta)
     return w, v
 
 
-def _exact(rbm: RBM, most: int) -> float | None:
-    """The sum over all states of the smaller layer; None where there are too many."""
+def _compute_exact_log_z(rbm: RBM, max_units: int) -> float | None:
+    """Compute log Z exactly by summing over all states of the smaller layer. Return None if there are too many."""
     if rbm.units == "bernoulli" and rbm.visible < rbm.hidden:
         rbm = RBM.of(rbm.weight.t(), rbm.hidden_bias, rbm.visible_bias)
     patterns = math.prod(max(2, size) for size in rbm.groups)
-    if rbm.groups and patterns <= min(2**most, 2**rbm.hidden, _MOST_TERMS // rbm.hidden):
-        return _log_sum(lambda v: -rbm.free_energy(v), rbm.groups, 2**_BLOCK)
+    if rbm.groups and patterns <= min(2**max_units, 2**rbm.hidden, _MAX_TERMS // rbm.hidden):
+        return _logsumexp_over_states(lambda v: -rbm.free_energy(v), rbm.groups, 2**_BLOCK_UNITS)
     largest = float((rbm.visible_bias.abs() + rbm.weight.abs().sum(0)).max()) + 1
-    fused = rbm.units == "bernoulli" and rbm.hidden > _BLOCK and largest < _LARGEST
-    if rbm.hidden > most or not (fused or 2**rbm.hidden * rbm.visible <= _MOST_TERMS):
+    fused = rbm.units == "bernoulli" and rbm.hidden > _BLOCK_UNITS and largest < _MAX_EXPONENT
+    if rbm.hidden > max_units or not (fused or 2**rbm.hidden * rbm.visible <= _MAX_TERMS):
         return None
     if not fused:
-        return _log_sum(lambda h: h @ rbm.hidden_bias + rbm.log_normaliser(rbm.field(h)), [1] * rbm.hidden, 2**_BLOCK)
-    first = _states(torch.arange(2**_BLOCK), [1] * _BLOCK)
-    exp_x, own = (rbm.weight[:_BLOCK].t() @ first.t()).exp().contiguous().numpy(), first @ rbm.hidden_bias[:_BLOCK]
+        return _logsumexp_over_states(
+            lambda h: h @ rbm.hidden_bias + rbm.log_normaliser(rbm.field(h)), [1] * rbm.hidden, 2**_BLOCK_UNITS
+        )
+    block_states = _decode_states(torch.arange(2**_BLOCK_UNITS), [1] * _BLOCK_UNITS)
+    exp_x, block_bias = (
+        (rbm.weight[:_BLOCK_UNITS].t() @ block_states.t()).exp().contiguous().numpy(),
+        block_states @ rbm.hidden_bias[:_BLOCK_UNITS],
+    )
 
-    def over_first(others: Tensor) -> Tensor:
-        exp_y = torch.addmm(rbm.visible_bias, others, rbm.weight[_BLOCK:]).exp().numpy()
-        sums = torch.from_numpy(np.stack([sum_softplus(exp_x, row, int(_LARGEST / largest)) for row in exp_y]))
-        return (sums + own).logsumexp(1) + others @ rbm.hidden_bias[_BLOCK:]
+    def sum_over_block(other_states: Tensor) -> Tensor:
+        exp_y = torch.addmm(rbm.visible_bias, other_states, rbm.weight[_BLOCK_UNITS:]).exp().numpy()
+        sums = torch.from_numpy(np.stack([sum_softplus(exp_x, row, int(_MAX_EXPONENT / largest)) for row in exp_y]))
+        return (sums + block_bias).logsumexp(1) + other_states @ rbm.hidden_bias[_BLOCK_UNITS:]
 
-    return _log_sum(over_first, [1] * (rbm.hidden - _BLOCK), 64)
+    return _logsumexp_over_states(sum_over_block, [1] * (rbm.hidden - _BLOCK_UNITS), 64)
 
 
-def _log_sum(term: Callable[[Tensor], Tensor], groups: Sequence[int], block: int) -> float:
-    """Log Σ exp(term) over all states of these groups of units, a `block` of them at a time."""
+def _logsumexp_over_states(term: Callable[[Tensor], Tensor], groups: Sequence[int], block: int) -> float:
+    """Return log Σ exp(term(state)) over all states of unit groups with sizes `groups`, `block` states at a time."""
     count = math.prod(max(2, size) for size in groups)
     starts = with_progress(range(0, count, block), -(-count // block), "summing all states")
-    sums = [float(term(_states(torch.arange(at, min(at + block, count)), groups)).logsumexp(0)) for at in starts]
+    sums = [
+        float(term(_decode_states(torch.arange(start, min(start + block, count)), groups)).logsumexp(0))
+        for start in starts
+    ]
     return float(np.logaddexp.reduce(sums))
 
 
-def _states(numbers: Tensor, groups: Sequence[int]) -> Tensor:
-    """[n, units] float64: each digit of a number is the state of a group."""
+def _decode_states(numbers: Tensor, groups: Sequence[int]) -> Tensor:
+    """Decode state indices into unit states [n, units] in float64.
+
+    Each index is a mixed-radix number with one digit per group. A group of size 1 is a binary unit.
+    """
     parts = []
     for size in groups:
         parts.append(F.one_hot(numbers % max(2, size), max(2, size))[:, :size])
@@ -202,99 +266,101 @@ def _states(numbers: Tensor, groups: Sequence[int]) -> Tensor:
     return torch.cat(parts, 1).double()
 
 
-# The log-likelihood of examples under an RBM, and its lower bound under a DBN (Salakhutdinov & Murray 2008):
-#
-# log p(v) ≥ E_Q[log p(v | h) + log p(h)] + entropy(Q), where Q is the lowest RBM's p(h | v), and so on up to the top
-# RBM.
-
-
 _STREAM = int.from_bytes(b"likely")
-_DRAWN = "The values are not all 0 or 1: binary states were drawn from them, once."
-_ROUNDING = 1e-6  # of a scaled 0 or 1
+_BINARIZED_NOTICE = "The inputs are not all 0 or 1, so the likelihood is computed on one binary sample of them."
+_TOLERANCE = 1e-6  # tolerance for recognizing 0 or 1 after scaling
 
 
 def top_partition(dbn: DBN, examples: Rows | None, **annealing: Any) -> LogPartition:
-    """Of the top RBM, as `log_partition` finds it with some of the `examples`."""
+    """Return log Z of the top RBM of `dbn`, using a subset of `examples` to initialize the AIS estimate."""
     top = dbn.layers[-1]
     if examples is None:
         return log_partition(top, **annealing)
-    some = examples.take(torch.arange(0, len(examples), -(-len(examples) // CHUNK)), top.weight.dtype).x
-    return log_partition(top, dbn.up_to(some, len(dbn.layers) - 1), **annealing)
+    subset = examples.take(torch.arange(0, len(examples), -(-len(examples) // CHUNK)), top.weight.dtype).x
+    return log_partition(top, dbn.up_to(subset, len(dbn.layers) - 1), **annealing)
 
 
 @torch.no_grad()
 def log_likelihoods(dbn: DBN, examples: Rows, log_z: float) -> tuple[Tensor, bool]:
-    """Of each example, [n] float64, or one draw of its bound; and whether states had to be drawn from the values.
+    """Return the log-likelihood of each example, [n] float64, and whether non-binary inputs had to be sampled.
 
-    An example with a category that the machine has not is impossible: -∞.
+    For a DBN with several layers, the values are single-sample estimates of the lower bound of Salakhutdinov & Murray
+    2008, which is applied layer by layer up to the top RBM. With Q the lowest RBM's p(h | v):
+
+        log p(v) ≥ E_Q[log p(v | h) + log p(h)] + entropy(Q)
+
+    An example with a category that the model does not know has probability zero, and gets -∞.
     """
     *lower, top = layers = copy.deepcopy(dbn).double().layers
-    chance, hidden_chance, found, drawn = generator(_STREAM), generator(_STREAM, 1), [], False
+    visible_rng, hidden_rng, chunks, binarized = generator(_STREAM), generator(_STREAM, 1), [], False
     for batch in examples.chunks(CHUNK, torch.float64):
-        v = batch.x if layers[0].gaussian else bernoulli(batch.x, chance)
-        drawn = drawn or bool(((v - batch.x).abs() > _ROUNDING).any())
+        v = batch.x if layers[0].gaussian else bernoulli(batch.x, visible_rng)
+        binarized = binarized or bool(((v - batch.x).abs() > _TOLERANCE).any())
         total = possible(layers[0].groups, v).double().log()
         for rbm in lower:
-            h = bernoulli(q := rbm(v), hidden_chance)
+            h = bernoulli(q := rbm(v), hidden_rng)
             field = rbm.field(h)
             total += ((field - rbm.bias_field) * v).sum(1) - rbm.visible_energy(v) - rbm.log_normaliser(field)
             total += (torch.special.entr(q) + torch.special.entr(1 - q)).sum(1)
             v = h
-        found.append(total - top.free_energy(v) - log_z)
-    return torch.cat(found), drawn
+        chunks.append(total - top.free_energy(v) - log_z)
+    return torch.cat(chunks), binarized
 
 
 def scores(dbn: DBN, examples: Rows, log_z: LogPartition | None = None) -> Tensor:
-    """As `log_likelihoods`, for a program, which is warned of what it should know."""
+    """Return the log-likelihood of each example, and warn if inputs were binarized or if log Z is unreliable."""
     log_z = log_z or top_partition(dbn, examples)
-    each, drawn = log_likelihoods(dbn, examples, log_z.value)
-    for sentence in [_DRAWN] * drawn + [str(log_z)] * bool(log_z.doubt):
-        notice(sentence)
-    return each
+    values, binarized = log_likelihoods(dbn, examples, log_z.value)
+    for message in [_BINARIZED_NOTICE] * binarized + [str(log_z)] * bool(log_z.doubt):
+        notice(message)
+    return values
 
 
 def possible(groups: Sequence[int], v: Tensor) -> Tensor:
-    """Whether each row has one unit on in each of these `groups` of Potts units, [n] bool."""
-    found = torch.ones(len(v), dtype=torch.bool)
-    for part in torch.split(v, list(groups), 1) if groups else ():
-        if part.shape[1] > 1:
-            found &= ((part.sum(1) - 1).abs() < _ROUNDING) & ((part.amax(1) - 1).abs() < _ROUNDING)
-    return found
+    """Return a mask [n] of the rows of `v` in which each group of categorical (Potts) units is one-hot."""
+    valid = torch.ones(len(v), dtype=torch.bool)
+    for group in torch.split(v, list(groups), 1) if groups else ():
+        if group.shape[1] > 1:
+            valid &= ((group.sum(1) - 1).abs() < _TOLERANCE) & ((group.amax(1) - 1).abs() < _TOLERANCE)
+    return valid
 
 
 def likelihood(dbn: DBN, parts: Mapping[str, Rows], **annealing: Any) -> dict[str, Any]:
-    """The figures of these `parts`, as `summary.json` has them; `annealing` is as of `log_partition`.
+    """Return the mean log-likelihood of `dbn` on each dataset in `parts`, in the format of `summary.json`.
 
-    Each has its mean in "nats", the "interval" that follows from that of log Z, and the "standard_error" of a mean of
-    so many examples. "log_likelihood" is the mean of the last.
+    For each dataset, "nats" is the mean, "interval" is the confidence interval that follows from the one of log Z, and
+    "standard_error" is the standard error of the mean over examples. The top-level "log_likelihood" is the mean on the
+    last dataset. The `annealing` options are passed to `log_partition`.
     """
     dbn = copy.deepcopy(dbn).cpu()
     log_z = top_partition(dbn, next(iter(parts.values())), **annealing)
-    figures, notes = dict[str, dict[str, Any]](), list[str]()
+    metrics, notes = dict[str, dict[str, Any]](), list[str]()
     for name, examples in parts.items():
-        each, drawn = log_likelihoods(dbn, examples, log_z.value)
-        if drawn:
-            notes.append(_DRAWN)
-        if impossible := int(each.isneginf().sum()):
-            notes.append(f"{impossible:,} {name} examples have categories that the machine has not, and are left out.")
-        each = each[~each.isneginf()]
-        mean = float(each.mean())
-        figures[name] = {
-            "nats": _finite(mean),
-            "interval": [_finite(mean + log_z.value - end) for end in reversed(log_z.interval)],
-            "standard_error": _finite(float(each.std()) / math.sqrt(len(each))) if len(each) > 1 else None,
+        values, binarized = log_likelihoods(dbn, examples, log_z.value)
+        if binarized:
+            notes.append(_BINARIZED_NOTICE)
+        if impossible := int(values.isneginf().sum()):
+            notes.append(f"{impossible:,} {name} examples were excluded because the model lacks their categories.")
+        values = values[~values.isneginf()]
+        mean = float(values.mean())
+        metrics[name] = {
+            "nats": _finite_or_none(mean),
+            "interval": [_finite_or_none(mean + log_z.value - end) for end in reversed(log_z.interval)],
+            "standard_error": _finite_or_none(float(values.std()) / math.sqrt(len(values)))
+            if len(values) > 1
+            else None,
         }
     if dbn.layers[0].gaussian:
-        notes.append("It is a density of the scaled values.")
+        notes.append("The likelihood is a probability density of the scaled inputs.")
     return {
-        "log_likelihood": _finite(mean),
+        "log_likelihood": _finite_or_none(mean),
         "bound": len(dbn.layers) > 1,
-        "parts": figures,
+        "parts": metrics,
         "log_partition": asdict(log_z),
         "quotable": not log_z.doubt,
         "says": " ".join([*dict.fromkeys(notes), str(log_z)]),
     }
 
 
-def _finite(value: float) -> float | None:
+def _finite_or_none(value: float) -> float | None:
     return value if math.isfinite(value) else None

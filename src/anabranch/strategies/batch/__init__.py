@@ -1,4 +1,4 @@
-"""A minimisation whose gradients many workers compute: one coordinates, some hold the vectors, the others work."""
+"""Distributed batch optimization (Sandblaster L-BFGS), with a coordinator, shard servers and gradient workers."""
 
 from anabranch.strategies.batch.coordinator import coordinate
 from anabranch.strategies.batch.protocol import Minimisation

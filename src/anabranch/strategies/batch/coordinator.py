@@ -1,4 +1,4 @@
-"""The coordinator of a minimisation: it deals out portions, and tells the shards what to do with their vectors."""
+"""The coordinator of distributed batch optimization, which assigns work to workers and vector operations to servers."""
 
 from collections import Counter
 from collections.abc import Collection, Hashable, Iterator
@@ -27,163 +27,173 @@ from anabranch.strategies.parameter_server.transport import FINISHED, SIGNALLED,
 from anabranch.strategies.task import Task
 from anabranch.types import Step
 
-# Work that is handed out as workers become free, so that the fast ones do more of it.
-#
-# Dean et al. 2012, section 4.2: portions much smaller than a worker's share; neighbours for the same worker, which has
-# read the data beside them; and near the end copies of what is outstanding for the free ones, of which the first
-# counts.
-#
-#     portions    0 1 2 3 4 5 6 7 8 9        worker A: 0 1 2 3     worker B, half as fast: 5 6
-#     free                        · ·        A next takes 8, where the longest free run has its middle, and then 9
-#
-# A copy is made of what takes longer than portions usually do: else all would be busy with copies when a batch ends.
-
-
-_OVERDUE = 2.0  # times as long as portions usually take
+_OVERDUE_FACTOR = 2.0  # a portion is overdue after this multiple of the typical duration
 
 
 @dataclass
-class _Begun:
-    """A portion that somebody has begun: when, and who computes it."""
+class _Assignment:
+    """A portion of a batch that is being computed, with its start time and the workers assigned to it."""
 
-    since: float
-    by: list[Hashable] = field(default_factory=list)
+    start_time: float
+    workers: list[Hashable] = field(default_factory=list)
 
 
 class Portions:
-    """The portions 0 to `count` - 1 of one batch.
+    """A scheduler that assigns the portions of one batch to idle workers, so that faster workers compute more of them.
+
+    It follows Dean et al. 2012, section 4.2. Portions are much smaller than a worker's share of the batch. A worker
+    gets consecutive portions, because it has already read the adjacent data. Near the end, idle workers duplicate
+    outstanding portions, and the first result is used.
+
+        portions    0 1 2 3 4 5 6 7 8 9        worker A: 0 1 2 3     worker B, half as fast: 5 6
+        free                        · ·        A next takes 8, the middle of the longest free range, and then 9
+
+    Only overdue portions are duplicated. Otherwise all workers would be busy with duplicates when a batch ends.
 
     Args:
-        count: how many.
-        backups: the most copies of one.
-        usual: seconds that a portion took in earlier batches, if there were any.
+        count: Number of portions, which are indexed from 0.
+        backups: Maximum number of duplicates of one portion.
+        typical_seconds: Typical duration of a portion in earlier batches, or infinity if there were none.
 
     Attributes:
-        copied: how many copies were begun.
-        usual: seconds that a portion takes, from when it was first begun; infinite while none is done.
+        duplicates: Number of duplicates that were started.
+        typical_seconds: Moving average of the time from a portion's first assignment to its completion. It is infinite
+            until a portion has completed.
     """
 
     def __init__(self, count: int, backups: int = 1, usual: float = inf) -> None:
         self.copied, self.usual = 0, usual
         self._backups = backups
         self._free = set(range(count))
-        self._begun: dict[int, _Begun] = {}
-        self._last: dict[Hashable, int] = {}  # portion of each worker
+        self._assignments: dict[int, _Assignment] = {}
+        self._last_portion: dict[Hashable, int] = {}  # each worker's most recent portion
 
     @property
     def are_done(self) -> bool:
-        """Whether all are."""
-        return not self._free and not self._begun
+        """Whether all portions of the batch have been computed."""
+        return not self._free and not self._assignments
 
     def take(self, worker: Hashable, now: float = 0.0) -> int | None:
-        """The next portion for `worker`; None: there is nothing that it could do now."""
+        """Assign a portion of the batch to `worker` and return its index, or None if no work is available now."""
         if self._free:
-            number = self._next(worker)
+            number = self._select_portion(worker)
             self._free.remove(number)
-            self._begun[number] = _Begun(now)
+            self._assignments[number] = _Assignment(now)
         else:
-            begun = self._begun.items()
-            overdue = [one for one, it in begun if self._may(it, worker) and now >= self._due(it)]
+            assignments = self._assignments.items()
+            overdue = [
+                index
+                for index, assignment in assignments
+                if self._can_duplicate(assignment, worker) and now >= self._get_deadline(assignment)
+            ]
             if not overdue:
                 return None
-            number = min(overdue, key=lambda one: len(self._begun[one].by))  # of equals the one that was begun first
+            number = min(
+                overdue, key=lambda index: len(self._assignments[index].workers)
+            )  # ties go to the oldest portion
             self.copied += 1
-        self._begun[number].by.append(worker)
-        self._last[worker] = number
+        self._assignments[number].workers.append(worker)
+        self._last_portion[worker] = number
         return number
 
     def next_copy(self, workers: Collection[Hashable]) -> float | None:
-        """When one of these may copy a portion that it may not copy yet; None: never."""
-        due = [
-            self._due(begun) for begun in self._begun.values() if any(self._may(begun, worker) for worker in workers)
+        """Return the earliest time at which one of `workers` may duplicate an unfinished portion, or None if never."""
+        deadlines = [
+            self._get_deadline(assignment)
+            for assignment in self._assignments.values()
+            if any(self._can_duplicate(assignment, worker) for worker in workers)
         ]
-        return min(due) if due and min(due) < inf else None
+        return min(deadlines) if deadlines and min(deadlines) < inf else None
 
     def done(self, number: int, now: float = 0.0) -> bool:
-        """Portion `number` has come; whether it is the first time."""
-        begun = self._begun.pop(number, None)
-        if begun is None:
+        """Mark portion `number` as complete. Return False if it was already complete."""
+        assignment = self._assignments.pop(number, None)
+        if assignment is None:
             return False
-        took = now - begun.since
-        self.usual = took if self.usual == inf else 0.9 * self.usual + 0.1 * took
+        duration = now - assignment.start_time
+        self.usual = duration if self.usual == inf else 0.9 * self.usual + 0.1 * duration
         return True
 
     def lost(self, worker: Hashable) -> None:
-        """`worker` does nothing more: what nobody else has begun is free again."""
-        for number, begun in list(self._begun.items()):
-            if worker in begun.by:
-                begun.by.remove(worker)
-                if not begun.by:
-                    del self._begun[number]
+        """Remove a failed `worker`, and make its portions available again unless another worker is computing them."""
+        for number, assignment in list(self._assignments.items()):
+            if worker in assignment.workers:
+                assignment.workers.remove(worker)
+                if not assignment.workers:
+                    del self._assignments[number]
                     self._free.add(number)
 
-    def _due(self, begun: _Begun) -> float:
-        return begun.since + _OVERDUE * self.usual
+    def _get_deadline(self, assignment: _Assignment) -> float:
+        return assignment.start_time + _OVERDUE_FACTOR * self.usual
 
-    def _may(self, begun: _Begun, worker: Hashable) -> bool:
-        return worker not in begun.by and len(begun.by) <= self._backups
+    def _can_duplicate(self, assignment: _Assignment, worker: Hashable) -> bool:
+        return worker not in assignment.workers and len(assignment.workers) <= self._backups
 
-    def _next(self, worker: Hashable) -> int:
-        """The neighbour of the worker's last one; else the middle of the longest free run, whose start others reach."""
-        after = self._last.get(worker, -2) + 1
-        if after in self._free:
-            return after
-        runs: list[list[int]] = []
+    def _select_portion(self, worker: Hashable) -> int:
+        """Return the unassigned portion that follows the worker's last one, or else start a new range of portions.
+
+        A new range starts in the middle of the longest unassigned range, because another worker will reach its start.
+        """
+        following = self._last_portion.get(worker, -2) + 1
+        if following in self._free:
+            return following
+        free_ranges: list[list[int]] = []
         for number in sorted(self._free):
-            if runs and number == runs[-1][-1] + 1:
-                runs[-1].append(number)
+            if free_ranges and number == free_ranges[-1][-1] + 1:
+                free_ranges[-1].append(number)
             else:
-                runs.append([number])
-        longest = max(runs, key=len)
-        return longest[len(longest) // 2] if self._last else longest[0]
+                free_ranges.append([number])
+        longest = max(free_ranges, key=len)
+        return longest[len(longest) // 2] if self._last_portion else longest[0]
 
 
 _REDRAW_EVERY = 2  # iterations; every new draw costs one more pass over the data
 
 
-def coordinate(task: Task, comm: Communicator, colleagues: Communicator, plan: Minimisation) -> Iterator[Step]:
-    """Minimise the mean loss; one `Step` a move."""
-    task.optimizer(plan.rule, torch.zeros(0))  # tells the learning rate
-    coordinator = _Coordinator(task, comm, colleagues, plan)
-    minimiser = Minimiser(coordinator.vectors, coordinator.evaluate, plan.direction(), plan.search())
+def coordinate(task: Task, comm: Communicator, server_comm: Communicator, plan: Minimisation) -> Iterator[Step]:
+    """Run the batch optimizer on the coordinator to minimize the mean loss, and yield one `Step` per iteration."""
+    task.optimizer(plan.rule, torch.zeros(0))  # only so that the task can report the learning rate
+    coordinator = _Coordinator(task, comm, server_comm, plan)
+    minimizer = Minimiser(coordinator.vectors, coordinator.evaluate, plan.direction(), plan.search())
     if plan.warm_start and not coordinator.used:
         yield coordinator.warm_up()
     stuck = False
     while not (coordinator.ends or stuck):
-        before, moved = coordinator.used, minimiser.step(anew=coordinator.draw_batch())
-        assert minimiser.cost is not None
-        yield coordinator.account(minimiser.cost, coordinator.used - before)
-        stuck = plan.sample == 1 and not coordinator.is_random and minimiser.is_steepest and not moved
+        examples_before, moved = coordinator.used, minimizer.step(anew=coordinator.draw_batch())
+        assert minimizer.cost is not None
+        yield coordinator.account(minimizer.cost, coordinator.used - examples_before)
+        stuck = plan.sample == 1 and not coordinator.is_random and minimizer.is_steepest and not moved
     coordinator.end()
 
 
 class _Coordinator:
-    """Attributes:
-    vectors: of the minimisation.
-    used: examples, of all evaluations since the task began.
-    is_random: whether the cost depends on random draws, such as dropout masks or augmentation.
+    """The rank that evaluates the loss and gradient of a batch by distributing the work, and tracks training progress.
+
+    Attributes:
+        vectors: The optimizer's vectors, which are stored on the shard servers.
+        is_random: Whether the loss depends on random draws, such as dropout masks or augmentation.
     """
 
-    def __init__(self, task: Task, comm: Communicator, colleagues: Communicator, plan: Minimisation) -> None:
-        self._task, self._comm, self._colleagues, self._plan = task, comm, colleagues, plan
-        self._holder = Holder(task, comm, colleagues, plan)
-        self.vectors = Coordinated(comm, plan.owners, self._holder.shard)
-        self._books = torch.zeros(1, dtype=torch.float64)
-        task.keep("used", self._books)
+    def __init__(self, task: Task, comm: Communicator, server_comm: Communicator, plan: Minimisation) -> None:
+        self._task, self._comm, self._server_comm, self._plan = task, comm, server_comm, plan
+        self._endpoint = Holder(task, comm, server_comm, plan)
+        self.vectors = Coordinated(comm, plan.owners, self._endpoint.shard)
+        self._example_count = torch.zeros(1, dtype=torch.float64)
+        task.keep("used", self._example_count)
         task.advance(task.epoch)
         self._workers = set(range(plan.servers, comm.size))
         self._idle: list[int] = []
         self._totals = {rank: Totals(0, 0.0) for rank in self._workers}
-        self._paces, self._usual = Paces(comm.clock), inf
+        self._throughput, self._typical_seconds = Paces(comm.clock), inf
         self._evaluation = self._batch = 0
-        self._portions, self._kind = Portions(0), OrderKind.COMPUTE
-        self._applied = self._copied = 0
+        self._scheduler, self._kind = Portions(0), OrderKind.COMPUTE
+        self._applied = self._duplicates = 0
         self.is_random = False
 
     @property
     def used(self) -> int:
-        """Examples of all evaluations since the task began."""
-        return int(self._books[0])
+        """The number of examples processed by all loss evaluations since the task started."""
+        return int(self._example_count[0])
 
     @property
     def ends(self) -> bool:
@@ -191,18 +201,18 @@ class _Coordinator:
         return self._task.is_done or bool(self._task.signal())
 
     def warm_up(self) -> Step:
-        """Have one worker train alone, from which the minimisation begins."""
-        self._kind, count = OrderKind.WARM_UP, self.used
-        cost = self._gather(1)
+        """Let one worker train alone, and use its weights as the starting point of the batch optimizer."""
+        self._kind, examples_before = OrderKind.WARM_UP, self.used
+        cost = self._compute_portions(1)
         self.vectors.finish(1)
         self.vectors.combine(POINT, {GRADIENT: 1.0})
         self._kind = OrderKind.COMPUTE
-        return self.account(cost, self.used - count)
+        return self.account(cost, self.used - examples_before)
 
     def draw_batch(self) -> bool:
         """Select the examples and random draws of the next iteration; return whether they have changed.
 
-        They are fixed within an iteration, because its line search and curvature pair need a single function.
+        They are fixed within an iteration, because its line search and curvature pair need a deterministic loss.
         """
         previous = self._batch
         if self._plan.sample < 1:
@@ -212,94 +222,97 @@ class _Coordinator:
         return self._batch != previous
 
     def evaluate(self) -> float:
-        """The cost of the batch at the point, and its gradient on the shards."""
+        """Return the batch's mean loss at the current weights, and leave its gradient on the shard servers."""
         rows = self._plan.portions(self._task.shard, self._batch)
-        cost = self._gather(len(rows))
+        cost = self._compute_portions(len(rows))
         self.vectors.finish(sum(map(len, rows)))
         return cost
 
     def account(self, cost: float, examples: int) -> Step:
-        """A move is made, for which the cost was asked for with so many `examples`; end the epochs that end with it."""
+        """Record an optimizer iteration that processed `examples` examples, and end any epochs that it completed."""
         step = self._task.tally(cost, examples)
         total, task = self._task.shard.total, self._task
-        ended = min(self.used // total, task.stopping.limit) - task.epoch
-        if ended > 0:
-            due = task.checkpoint_due()
-            self._bring(SAVE if due else 0)
-            each = {rank - self._plan.servers: self._totals[rank] for rank in sorted(self._workers)}
-            task.tell(self._paces.since(each), None)
-            for _ in range(ended):
+        completed_epochs = min(self.used // total, task.stopping.limit) - task.epoch
+        if completed_epochs > 0:
+            checkpoint_due = task.checkpoint_due()
+            self._gather_weights(SAVE if checkpoint_due else 0)
+            worker_progress = {rank - self._plan.servers: self._totals[rank] for rank in sorted(self._workers)}
+            task.tell(self._throughput.since(worker_progress), None)
+            for _ in range(completed_epochs):
                 if not task.is_done:
                     task.end_epoch(cost, total)
             task.advance(task.epoch)
-            if due:
-                task.save(self._colleagues)
+            if checkpoint_due:
+                task.save(self._server_comm)
         return step
 
     def end(self) -> None:
-        """Let all know how the task has ended."""
-        labours = [self._dismiss(rank) for rank in sorted(self._workers)]
-        self._bring(END)
+        """Stop the workers, save a checkpoint, and send the final weights and the task's outcome to all ranks."""
+        worker_totals = [self._stop_worker(rank) for rank in sorted(self._workers)]
+        self._gather_weights(END)
         task, stop = self._task, self._task.signal()
         task.check_finite()
-        self._report([labour for labour in labours if labour])
-        stop = share_ending(task, self._colleagues, stop)
-        task.save(self._colleagues)
+        self._report_traffic([totals for totals in worker_totals if totals])
+        stop = share_ending(task, self._server_comm, stop)
+        task.save(self._server_comm)
         final = Final(SIGNALLED + stop if stop else FINISHED, len(task.errors))
         for rank in sorted(self._workers):
-            self._close(rank, final)
+            self._send_result(rank, final)
         if not self._workers:
             raise PeerLost(
                 range(self._plan.servers, self._comm.size),
-                f"no worker of {task.name} lives any more: start again with {flag('resume')}, which goes on from the "
-                "checkpoint that was just written.",
+                f"All workers of task '{task.name}' have failed. "
+                f"Restart with {flag('resume')} to continue from the checkpoint that was just written.",
             )
         if stop:
             raise task.interrupted(stop)
 
-    def _gather(self, count: int) -> float:
-        """Have `count` portions computed; the mean of their losses."""
+    def _compute_portions(self, count: int) -> float:
+        """Distribute `count` portions of work to the workers, wait for all results, and return the mean loss."""
         self._evaluation += 1
         self.vectors.begin(self._evaluation, count)
-        self._portions = Portions(count, self._plan.backups, self._usual)
-        losses, examples, parts = [0.0] * count, 0, Counter[int]()
-        while not self._portions.are_done:
-            self._deal()
+        self._scheduler = Portions(count, self._plan.backups, self._typical_seconds)
+        losses, examples, slices_received = [0.0] * count, 0, Counter[int]()
+        while not self._scheduler.are_done:
+            self._assign_portions()
             if not self._workers:
                 raise PeerLost(range(self._plan.servers, self._comm.size))
             report = self._receive_report()
             if report is None or report.evaluation != self._evaluation:
                 continue
-            parts[report.portion] += 1
-            if parts[report.portion] == len(self._plan.owners):
-                self._portions.done(report.portion, self._comm.clock())
+            slices_received[report.portion] += 1
+            if slices_received[report.portion] == len(self._plan.owners):
+                self._scheduler.done(report.portion, self._comm.clock())
                 losses[report.portion] = report.loss
                 examples += report.examples
                 self.is_random |= bool(report.vector)
-        self._usual = self._portions.usual if self._kind == OrderKind.COMPUTE else inf
-        self._copied += self._portions.copied
-        self._books += examples
+        self._typical_seconds = self._scheduler.usual if self._kind == OrderKind.COMPUTE else inf
+        self._duplicates += self._scheduler.copied
+        self._example_count += examples
         self._applied += examples
         return sum(losses) / examples
 
-    def _deal(self) -> None:
-        """Give those who are free something to do."""
-        now, left = self._comm.clock(), list[int]()
+    def _assign_portions(self) -> None:
+        """Send a portion of the batch to each idle worker for which work is available."""
+        now, still_idle = self._comm.clock(), list[int]()
         for rank in self._idle:
-            number = self._portions.take(rank, now)
+            number = self._scheduler.take(rank, now)
             if number is None:
-                left.append(rank)
+                still_idle.append(rank)
             else:
-                self._order(rank, WorkOrder(self._kind, self._evaluation, number, self._batch))
-        self._idle = [rank for rank in left if rank in self._workers]
+                self._send_order(rank, WorkOrder(self._kind, self._evaluation, number, self._batch))
+        self._idle = [rank for rank in still_idle if rank in self._workers]
 
     def _receive_report(self) -> WorkReport | None:
-        """The next report that a part of a portion has come; None where another one came, or nothing in time."""
-        due = self._portions.next_copy(self._idle)
-        patience = None if due is None else max(0.0, due - self._comm.clock())
+        """Handle one incoming message, and return it if it confirms that a slice of a partial gradient has arrived.
+
+        Return None for any other message, or if a portion becomes overdue before a message arrives.
+        """
+        deadline = self._scheduler.next_copy(self._idle)
+        timeout = None if deadline is None else max(0.0, deadline - self._comm.clock())
         try:
-            source = self._comm.recv(room := WorkReport.room(), None, BatchTag.REPORT, patience)
-            report = WorkReport.read(room)
+            source = self._comm.recv(buffer := WorkReport.room(), None, BatchTag.REPORT, timeout)
+            report = WorkReport.read(buffer)
             match report.kind:
                 case ReportKind.READY:
                     self._totals[source] = Totals(report.examples, report.loss)
@@ -307,57 +320,57 @@ class _Coordinator:
                 case ReportKind.LANDED:
                     return report
                 case _:
-                    return report if self._holder.serve(source, report) else None
+                    return report if self._endpoint.serve(source, report) else None
         except ReceiveTimeout:
             pass
-        except PeerLost as lost:
-            self._bury(lost)
+        except PeerLost as error:
+            self._remove_failed_workers(error)
         return None
 
-    def _order(self, rank: int, order: WorkOrder) -> None:
+    def _send_order(self, rank: int, order: WorkOrder) -> None:
         try:
             self._comm.send(order.tensor(), rank, BatchTag.ORDER)
-        except PeerLost as lost:
-            self._bury(lost)
+        except PeerLost as error:
+            self._remove_failed_workers(error)
 
-    def _bury(self, lost: PeerLost) -> None:
-        """Go on without the workers that are lost."""
-        check_servers(lost, self._plan.servers)
-        for rank in lost.ranks & self._workers:
+    def _remove_failed_workers(self, error: PeerLost) -> None:
+        """Remove failed workers and release their portions of the batch. Raise if a server has failed."""
+        check_servers(error, self._plan.servers)
+        for rank in error.ranks & self._workers:
             self._workers.discard(rank)
-            self._portions.lost(rank)
+            self._scheduler.lost(rank)
 
-    def _dismiss(self, rank: int) -> WorkerTotals | None:
-        """End a worker, once it is free; what it has done, if it lives."""
+    def _stop_worker(self, rank: int) -> WorkerTotals | None:
+        """Stop worker `rank` once it is idle, and return its statistics, or None if it has failed."""
         while rank in self._workers and rank not in self._idle:
             self._receive_report()
-        self._order(rank, WorkOrder(OrderKind.END))
+        self._send_order(rank, WorkOrder(OrderKind.END))
         try:
             if rank in self._workers:
-                self._comm.recv(room := WorkerTotals.room(), rank, BatchTag.ENDING)
-                return WorkerTotals.read(room)
-        except PeerLost as lost:
-            self._bury(lost)
+                self._comm.recv(buffer := WorkerTotals.room(), rank, BatchTag.ENDING)
+                return WorkerTotals.read(buffer)
+        except PeerLost as error:
+            self._remove_failed_workers(error)
         return None
 
-    def _close(self, rank: int, final: Final) -> None:
-        """Give a worker the errors and the weights."""
+    def _send_result(self, rank: int, final: Final) -> None:
+        """Send the final status, the per-epoch errors and the trained weights to worker `rank`."""
         try:
             self._comm.send(final.tensor(), rank, BatchTag.ENDING)
             if final.epochs:
                 self._comm.send(torch.tensor(self._task.errors, dtype=torch.float64), rank, BatchTag.ENDING)
             self._comm.send(self._task.objective.weights, rank, BatchTag.WEIGHTS)
-        except PeerLost as lost:
-            self._bury(lost)
+        except PeerLost as error:
+            self._remove_failed_workers(error)
 
-    def _bring(self, after: int) -> None:
-        self.vectors.tell(WorkReport(ReportKind.BRING, examples=after))
-        self._holder.bring()
+    def _gather_weights(self, next_action: int) -> None:
+        self.vectors.tell(WorkReport(ReportKind.BRING, examples=next_action))
+        self._endpoint.bring()
 
-    def _report(self, labours: list[WorkerTotals]) -> None:
-        labour, initial_workers = added(labours), self._task.shard.size
+    def _report_traffic(self, worker_totals: list[WorkerTotals]) -> None:
+        totals, initial_workers = added(worker_totals), self._task.shard.size
         alive = {rank - self._plan.servers for rank in self._workers}
         applied = self._applied
         dead = sorted(set(range(initial_workers)) - alive)
-        traffic = Traffic(max(labour.computed, applied), max(labour.pushed, applied), applied, dead=dead, labour=labour)
-        self._task.report(traffic.as_json(initial_workers) | {"copied_portions": self._copied})
+        traffic = Traffic(max(totals.computed, applied), max(totals.pushed, applied), applied, dead=dead, labour=totals)
+        self._task.report(traffic.as_json(initial_workers) | {"copied_portions": self._duplicates})

@@ -1,4 +1,8 @@
-"""The plan of a batch minimization, and the messages between its coordinator, shards and workers."""
+"""Configuration of distributed batch optimization, and the messages between its coordinator, servers and workers.
+
+A batch is divided into portions, each of which is one unit of work for a worker. The coordinator and the shard servers
+receive `WorkReport` headers, and the workers receive `WorkOrder` headers. Data that follows a header has its own tag.
+"""
 
 import math
 from collections.abc import Callable
@@ -15,22 +19,22 @@ from anabranch.strategies.parameter_server.partition import Piece, contiguous
 from anabranch.strategies.parameter_server.transport import Numbers
 from anabranch.strategies.shard import Shard
 
-_PORTIONS = 128  # of a batch, where nobody says how large one is
+_DEFAULT_PORTIONS = 128  # portions per batch if no portion size is set
 
 
 @dataclass(frozen=True)
 class Minimisation:
-    """How a cost is minimised.
+    """Configuration of a distributed batch optimizer, such as L-BFGS.
 
     Attributes:
-        servers: the first ranks, of which the very first coordinates.
-        rule: of the warm start.
-        warm_start: its length in epochs.
-        sample: the part of all examples that is a batch.
-        portion: examples of one; None: a 128th of the batch, but no fewer than a minibatch.
-        direction: makes what finds directions.
-        search: makes what goes along them.
-        backups: the most copies of an overdue portion.
+        servers: Number of server ranks. They are the first ranks, and rank 0 is the coordinator.
+        rule: Optimizer settings for the warm start.
+        warm_start: Length of the warm start, in epochs.
+        sample: Fraction of the training set in each batch.
+        portion: Number of examples per portion. None means 1/128 of the batch, but at least one minibatch.
+        direction: Factory for the method that computes search directions.
+        search: Factory for the line search.
+        backups: Maximum number of additional workers that may compute an overdue portion.
     """
 
     servers: int
@@ -44,66 +48,64 @@ class Minimisation:
 
     @property
     def owners(self) -> range:
-        """The ranks that hold vectors: all servers but the coordinator, unless that is alone."""
+        """The ranks that store vector shards: all servers except the coordinator, unless it is the only server."""
         return range(min(1, self.servers - 1), self.servers)
 
     def pieces(self, parameters: int) -> list[Piece]:
-        """Who holds which part; `owner` is a rank."""
+        """Split a vector of `parameters` values into one contiguous piece per shard server, whose rank is `owner`."""
         pieces = contiguous(parameters, len(self.owners)).pieces
-        return [Piece(one.start, one.stop, self.owners[one.owner], 0, 0) for one in pieces]
+        return [Piece(piece.start, piece.stop, self.owners[piece.owner], 0, 0) for piece in pieces]
 
     def portions(self, shard: Shard, batch: int) -> list[Tensor]:
-        """The rows of each portion of the batch of this number, the same on every rank."""
+        """Split batch number `batch` into portions of work, and return the row indices of each portion.
+
+        The result is the same on every rank.
+        """
         total = shard.total
         rows = torch.arange(total) if self.sample == 1 else sharding.drawn(total, self.sample, batch, 0, shard.seed)
-        usual = max(shard.batch_size, math.ceil(len(rows) / _PORTIONS))
-        return list(torch.split(rows, self.portion or usual))
-
-
-# What the coordinator, the shards and the workers of a batch optimizer say to each other.
-#
-# Reports go to the coordinator and to shards, orders from the coordinator to workers. What follows a header has a tag
-# of its own.
+        default_size = max(shard.batch_size, math.ceil(len(rows) / _DEFAULT_PORTIONS))
+        return list(torch.split(rows, self.portion or default_size))
 
 
 @unique
 class BatchTag(IntEnum):
-    """What is on its way."""
+    """Message tags used by distributed batch optimization."""
 
-    REPORT = 120  # to whom it concerns: the only message that is awaited from anybody
+    REPORT = 120  # a `WorkReport` header, the only message that is received from any source
     GRADIENT = 121
     ORDER = 122
-    NUMBERS = 123  # of an order: the terms of a combination, or pairs
+    NUMBERS = 123  # the operands of a command: the terms of a linear combination, or pairs of vector IDs
     ANSWER = 124
     WEIGHTS = 125
     ENDING = 126
 
 
 class ReportKind(IntEnum):
-    """Of a report, or of an order to a shard."""
+    """Message types of a `WorkReport`, which is sent to the coordinator or to a shard server."""
 
-    READY = 0  # a worker, to the coordinator: what next?
-    FETCH = 1  # a worker, to a shard: its part of the point
-    PUSH = 2  # a worker, to a shard: a part of a portion's gradient follows
-    LANDED = 3  # a shard, to the coordinator: it has a portion
-    BEGIN = 4  # the coordinator, to a shard: a gradient of so many portions begins
-    FINISH = 5  # likewise: the gradient is their sum, over so many examples
-    DOTS = 6  # likewise: pairs follow
-    COMBINE = 7  # likewise: terms follow
-    BRING = 8  # likewise: let all servers bring their shards together, where epochs end or the task does
+    READY = 0  # worker to coordinator: request the next order
+    FETCH = 1  # worker to server: request the server's slice of the current weights
+    PUSH = 2  # worker to server: a slice of a portion's gradient follows
+    LANDED = 3  # server to coordinator: a slice of a portion's gradient has arrived
+    BEGIN = 4  # coordinator to server: start summing a new gradient
+    FINISH = 5  # coordinator to server: divide the summed gradient by the number of examples
+    DOTS = 6  # coordinator to server: compute dot products of the vector pairs that follow
+    COMBINE = 7  # coordinator to server: compute a linear combination of the terms that follow
+    BRING = 8  # coordinator to server: gather the weights on all servers, at the end of an epoch or of the task
 
 
 @dataclass(frozen=True)
 class WorkReport(Numbers):
-    """A report.
+    """Header of a message to the coordinator or to a shard server. The meaning of the fields depends on `kind`.
 
     Attributes:
-        kind: of it.
-        evaluation: of the cost, counted from 1; where one has FINISHed the number of its examples.
-        portion: of the batch; or how many there are, where an evaluation BEGINs, or how many numbers follow.
-        loss: summed over the portion's examples.
-        examples: of the portion; where shards are brought together whether to SAVE, or whether it is the END.
-        vector: which one a combination becomes; of a portion, 1 if its loss depends on random draws.
+        kind: A `ReportKind`.
+        evaluation: One-based number of the loss evaluation. For FINISH, the number of examples in the batch.
+        portion: Index of the portion in the batch. For BEGIN, the number of portions. For DOTS and COMBINE, the number
+            of operands that follow.
+        loss: Loss summed over the portion's examples. For READY, the worker's total waiting time in seconds.
+        examples: Number of examples in the portion. For READY, the worker's total. For GATHER_WEIGHTS, SAVE, END or 0.
+        vector: ID of the vector that receives a linear combination. For a portion, 1 if its loss is stochastic.
     """
 
     kind: int
@@ -115,26 +117,26 @@ class WorkReport(Numbers):
 
 
 SAVE, END = 1, 2
-"""What comes after shards were brought together."""
+"""Actions for the servers to take after gathering the weights: save a checkpoint, or end the task."""
 
 
 class OrderKind(IntEnum):
-    """Of an order to a worker."""
+    """Types of orders that the coordinator sends to a worker."""
 
-    COMPUTE = 0  # the gradient of a portion
+    COMPUTE = 0  # compute the gradient of a portion
     WARM_UP = 1  # train alone, and push the weights as if they were a gradient
     END = 2
 
 
 @dataclass(frozen=True)
 class WorkOrder(Numbers):
-    """What a worker is to do.
+    """A message from the coordinator that assigns a worker its next piece of work.
 
     Attributes:
-        kind: of it.
-        evaluation: of the cost, whose point is to be fetched when it is a new one.
-        portion: of the batch.
-        batch: its number.
+        kind: An `OrderKind`.
+        evaluation: Number of the loss evaluation. When it changes, the worker fetches the weights again.
+        portion: Index of the portion in the batch.
+        batch: Index of the batch.
     """
 
     kind: int

@@ -1,4 +1,4 @@
-"""The servers of a batch minimization, and the sharded vectors that they hold."""
+"""The shard servers of distributed batch optimization, which store the optimizer's vectors and operate on them."""
 
 from collections.abc import Sequence
 from dataclasses import replace
@@ -13,14 +13,14 @@ from anabranch.strategies.batch.protocol import END, SAVE, BatchTag, Minimisatio
 from anabranch.strategies.parameter_server.epochs import share_ending
 from anabranch.strategies.task import Task
 
-_KNOWN = (POINT, GRADIENT)  # vectors that shards know by their names; the others have the coordinator's numbers
+_NAMED_VECTORS = (POINT, GRADIENT)  # servers know these vectors by name, and all others by an ID from the coordinator
 
 
 class VectorShard:
-    """The same slice [n] of every vector, and the gradient that workers add to.
+    """One server's slice [n] of each vector of a batch optimizer, including the gradient that workers push.
 
     Args:
-        point: the slice of the weights at the start.
+        point: This server's slice of the initial weights.
     """
 
     def __init__(self, point: Tensor) -> None:
@@ -29,20 +29,20 @@ class VectorShard:
         self._sum, self._evaluation = OrderedSum(1), 0
 
     def begin(self, evaluation: int, portions: int) -> None:
-        """A gradient of so many portions begins; what comes of earlier ones is too late."""
+        """Start summing a new gradient from `portions` partial gradients. Earlier evaluations are discarded."""
         self._sum, self._evaluation = OrderedSum(portions), evaluation
 
     def add(self, evaluation: int, portion: int, x: Tensor) -> bool:
-        """Take a portion's gradient [n], summed over examples; whether it counts."""
+        """Add the partial gradient `x` [n] to the sum. Return False if it is stale or a duplicate, and was ignored."""
         return evaluation == self._evaluation and self._sum.add(portion, x)
 
     def finish(self, examples: int) -> None:
-        """All portions are there: the gradient is their mean over so many examples."""
+        """Store the mean gradient, by dividing the completed sum of partial gradients by the number of `examples`."""
         torch.div(self._sum.total(), examples, out=self._vectors[GRADIENT])
         self._sum = OrderedSum(1)
 
     def dots(self, pairs: Sequence[tuple[str, str]]) -> list[float]:
-        """This slice's part of the inner products."""
+        """Return this slice's contribution to the dot product of each pair of named vectors."""
         return self._vectors.dots(pairs)
 
     def combine(self, name: str, terms: Terms) -> None:
@@ -50,215 +50,216 @@ class VectorShard:
 
 
 class OrderedSum:
-    """Of `count` terms [n], numbered from 0."""
+    """A sum of `count` numbered tensors whose result is bitwise independent of the order in which they arrive.
+
+    The terms are numbered from 0, and are added along a fixed binary tree.
+    """
 
     def __init__(self, count: int) -> None:
-        self._widths = [count]  # of each level
+        self._widths = [count]  # number of nodes on each level of the tree
         while self._widths[-1] > 1:
             self._widths.append(-(-self._widths[-1] // 2))
-        self._waiting: dict[tuple[int, int], Tensor] = {}  # by level and place
+        self._partial_sums: dict[tuple[int, int], Tensor] = {}  # partial sums, by level and position
         self._seen: set[int] = set()
 
     @property
     def missing(self) -> int:
-        """Terms that have not come."""
+        """The number of terms that have not been added yet."""
         return self._widths[0] - len(self._seen)
 
     def add(self, number: int, x: Tensor) -> bool:
-        """Take the term `number`, whose memory is then the sum's; whether it is new. One that was there is left out."""
+        """Add `x` as term `number`, and return True, unless that term was added before. `x` may be overwritten."""
         if number in self._seen:
             return False
         self._seen.add(number)
-        level, place = 0, number
+        level, position = 0, number
         while level < len(self._widths) - 1:
-            beside = place ^ 1
-            if beside < self._widths[level]:
-                other = self._waiting.pop((level, beside), None)
+            sibling = position ^ 1
+            if sibling < self._widths[level]:
+                other = self._partial_sums.pop((level, sibling), None)
                 if other is None:
                     break
-                x = x.add_(other)  # a + b = b + a
-            level, place = level + 1, place // 2
-        self._waiting[level, place] = x
+                x = x.add_(other)  # floating-point addition is commutative, so either sibling may arrive first
+            level, position = level + 1, position // 2
+        self._partial_sums[level, position] = x
         return True
 
     def total(self) -> Tensor:
-        """The sum [n], once nothing is `missing`."""
-        return self._waiting[len(self._widths) - 1, 0]
+        """Return the sum [n]. All terms must have been added."""
+        return self._partial_sums[len(self._widths) - 1, 0]
 
 
 class Coordinated:
-    """See `Vectors`; every operation is one message to each shard.
+    """The coordinator's implementation of `Vectors`, which sends each vector operation to all shard servers.
 
     Args:
-        comm: of all ranks.
-        owners: the ranks that hold shards.
-        own: that of this rank, if it has one.
+        comm: Communicator of all ranks.
+        owners: Ranks that store shards.
+        local_shard: This rank's shard, if it has one.
     """
 
-    def __init__(self, comm: Communicator, owners: Sequence[int], own: VectorShard | None) -> None:
-        self._comm, self._own = comm, own
-        self._numbers = {name: number for number, name in enumerate(_KNOWN)}
-        self._others = [rank for rank in owners if rank != comm.rank]
+    def __init__(self, comm: Communicator, owners: Sequence[int], local_shard: VectorShard | None) -> None:
+        self._comm, self._local_shard = comm, local_shard
+        self._vector_ids = {name: number for number, name in enumerate(_NAMED_VECTORS)}
+        self._remote_owners = [rank for rank in owners if rank != comm.rank]
 
     def dots(self, pairs: Sequence[tuple[str, str]]) -> list[float]:
-        """See `Vectors`: the shards' parts, added in their order."""
-        numbers = [self._number(name) for pair in pairs for name in pair]
-        self.tell(WorkReport(ReportKind.DOTS, portion=len(numbers)), torch.tensor(numbers, dtype=torch.float64))
+        """Return the dot product of each pair of named vectors, adding the servers' partial results in rank order."""
+        vector_ids = [self._get_vector_id(name) for pair in pairs for name in pair]
+        self.tell(WorkReport(ReportKind.DOTS, portion=len(vector_ids)), torch.tensor(vector_ids, dtype=torch.float64))
         total = torch.zeros(len(pairs), dtype=torch.float64)
-        if self._own:
-            total += torch.tensor(self._own.dots(pairs), dtype=torch.float64)
-        for rank in self._others:
-            self._comm.recv(part := torch.empty_like(total), rank, BatchTag.ANSWER)
-            total += part
+        if self._local_shard:
+            total += torch.tensor(self._local_shard.dots(pairs), dtype=torch.float64)
+        for rank in self._remote_owners:
+            self._comm.recv(partial_dots := torch.empty_like(total), rank, BatchTag.ANSWER)
+            total += partial_dots
         return over_parts(self._comm, total).tolist()
 
     def combine(self, name: str, terms: Terms) -> None:
-        numbers = [each for term, factor in terms.items() for each in (self._number(term), factor)]
-        what = WorkReport(ReportKind.COMBINE, portion=len(numbers), vector=self._number(name))
-        self.tell(what, torch.tensor(numbers, dtype=torch.float64))
-        if self._own:
-            self._own.combine(name, terms)
+        operands = [operand for term, factor in terms.items() for operand in (self._get_vector_id(term), factor)]
+        command = WorkReport(ReportKind.COMBINE, portion=len(operands), vector=self._get_vector_id(name))
+        self.tell(command, torch.tensor(operands, dtype=torch.float64))
+        if self._local_shard:
+            self._local_shard.combine(name, terms)
 
     def begin(self, evaluation: int, portions: int) -> None:
-        """Have all shards expect the gradients of so many portions."""
+        """Tell all shard servers to start summing a new gradient from `portions` partial gradients."""
         self.tell(WorkReport(ReportKind.BEGIN, evaluation, portions))
-        if self._own:
-            self._own.begin(evaluation, portions)
+        if self._local_shard:
+            self._local_shard.begin(evaluation, portions)
 
     def finish(self, examples: int) -> None:
-        """Have all shards take the mean over so many examples for the gradient."""
+        """Tell all shard servers to divide their summed gradient by the number of `examples`."""
         self.tell(WorkReport(ReportKind.FINISH, examples))
-        if self._own:
-            self._own.finish(examples)
+        if self._local_shard:
+            self._local_shard.finish(examples)
 
-    def _number(self, name: str) -> int:
-        return self._numbers.setdefault(name, len(self._numbers))
+    def _get_vector_id(self, name: str) -> int:
+        return self._vector_ids.setdefault(name, len(self._vector_ids))
 
-    def tell(self, what: WorkReport, numbers: Tensor | None = None) -> None:
-        """Send an order to all shards of other ranks."""
-        for rank in self._others:
-            self._comm.send(what.tensor(), rank, BatchTag.REPORT)
-            if numbers is not None:
-                self._comm.send(numbers, rank, BatchTag.NUMBERS)
+    def tell(self, command: WorkReport, operands: Tensor | None = None) -> None:
+        """Send a command, followed by its operands if any, to the shard servers on all other ranks."""
+        for rank in self._remote_owners:
+            self._comm.send(command.tensor(), rank, BatchTag.REPORT)
+            if operands is not None:
+                self._comm.send(operands, rank, BatchTag.NUMBERS)
 
 
-def obey(comm: Communicator, shard: VectorShard, what: WorkReport) -> None:
-    """As the owner of a shard, do what the coordinator (rank 0) has told by `Coordinated`."""
-    match what.kind:
+def obey(comm: Communicator, shard: VectorShard, command: WorkReport) -> None:
+    """Apply a vector operation that the coordinator (rank 0) has sent to this server's `shard`."""
+    match command.kind:
         case ReportKind.BEGIN:
-            shard.begin(what.evaluation, what.portion)
+            shard.begin(command.evaluation, command.portion)
         case ReportKind.FINISH:
-            shard.finish(what.evaluation)
+            shard.finish(command.evaluation)
         case ReportKind.DOTS:
-            names = [_name(number) for number in _numbers(comm, what.portion)]
-            parts = shard.dots(list(zip(names[::2], names[1::2], strict=True)))
-            comm.send(torch.tensor(parts, dtype=torch.float64), 0, BatchTag.ANSWER)
+            names = [_get_vector_name(number) for number in _vector_ids(comm, command.portion)]
+            partial_dots = shard.dots(list(zip(names[::2], names[1::2], strict=True)))
+            comm.send(torch.tensor(partial_dots, dtype=torch.float64), 0, BatchTag.ANSWER)
         case ReportKind.COMBINE:
-            numbers = _numbers(comm, what.portion)
-            terms = {_name(number): factor for number, factor in zip(numbers[::2], numbers[1::2], strict=True)}
-            shard.combine(_name(what.vector), terms)
+            operands = _vector_ids(comm, command.portion)
+            terms = {
+                _get_vector_name(number): factor for number, factor in zip(operands[::2], operands[1::2], strict=True)
+            }
+            shard.combine(_get_vector_name(command.vector), terms)
 
 
-def _name(number: float) -> str:
-    return _KNOWN[int(number)] if number < len(_KNOWN) else str(int(number))
+def _get_vector_name(vector_id: float) -> str:
+    return _NAMED_VECTORS[int(vector_id)] if vector_id < len(_NAMED_VECTORS) else str(int(vector_id))
 
 
-def _numbers(comm: Communicator, count: int) -> list[float]:
-    comm.recv(room := torch.empty(count, dtype=torch.float64), 0, BatchTag.NUMBERS)
-    return room.tolist()
+def _vector_ids(comm: Communicator, count: int) -> list[float]:
+    comm.recv(buffer := torch.empty(count, dtype=torch.float64), 0, BatchTag.NUMBERS)
+    return buffer.tolist()
 
 
 class Holder:
-    """One rank's shard, and the workers' way to it.
+    """A server rank's endpoint for its vector shard, which handles the workers' weight fetches and gradient pushes.
 
     Args:
-        task: of this rank.
-        comm: of all ranks.
-        colleagues: of the servers.
-        plan: of the minimisation.
+        task: This rank's task.
+        comm: Communicator of all ranks.
+        server_comm: Communicator of the servers.
+        plan: Configuration of the batch optimizer.
 
     Attributes:
-        shard: None of a coordinator that holds none.
+        shard: This rank's vector shard, or None on a coordinator that stores none.
     """
 
-    def __init__(self, task: Task, comm: Communicator, colleagues: Communicator, plan: Minimisation) -> None:
-        self._task, self._comm, self._colleagues = task, comm, colleagues
+    def __init__(self, task: Task, comm: Communicator, server_comm: Communicator, plan: Minimisation) -> None:
+        self._task, self._comm, self._server_comm = task, comm, server_comm
         self._weights = task.objective.weights
         task.keep("weights", self._weights)
         self._pieces = plan.pieces(len(self._weights))
-        own = [piece for piece in self._pieces if piece.owner == comm.rank]
-        self.shard = VectorShard(self._weights[own[0].start : own[0].stop]) if own else None
-        self._answers: list[Request] = []
+        local_pieces = [piece for piece in self._pieces if piece.owner == comm.rank]
+        self.shard = VectorShard(self._weights[local_pieces[0].start : local_pieces[0].stop]) if local_pieces else None
+        self._pending_sends: list[Request] = []
 
     def serve(self, source: int, report: WorkReport) -> bool:
-        """Answer a worker; whether it has pushed what counts."""
+        """Handle a fetch or a push from the worker `source`. Return whether a pushed gradient was added to the sum."""
         assert self.shard is not None
         if report.kind == ReportKind.FETCH:
             self.answer(self.shard.point.clone(), source, BatchTag.WEIGHTS)
             return False
-        room = torch.empty_like(self.shard.point)
-        self._comm.recv(room, source, BatchTag.GRADIENT)
-        self._task.objective.applied(len(room))
-        return self.shard.add(report.evaluation, report.portion, room)
+        buffer = torch.empty_like(self.shard.point)
+        self._comm.recv(buffer, source, BatchTag.GRADIENT)
+        self._task.objective.applied(len(buffer))
+        return self.shard.add(report.evaluation, report.portion, buffer)
 
     def answer(self, x: Tensor, to: int, tag: int) -> None:
-        """Get `x` under way."""
-        self._answers = [request for request in self._answers if not _is_over(request)]
-        self._answers.append(self._comm.isend(x, to, tag))
+        """Start sending `x` to rank `to` without blocking, and keep the request until it completes."""
+        self._pending_sends = [request for request in self._pending_sends if not _is_complete(request)]
+        self._pending_sends.append(self._comm.isend(x, to, tag))
 
     def bring(self) -> None:
-        """All shards to the task's weights, on every server."""
+        """Gather the current weights from all shards into the task's weight vector on every server. Collective."""
         for piece in self._pieces:
-            part = self._weights[piece.start : piece.stop]
-            if piece.owner == self._colleagues.rank:
+            shard_weights = self._weights[piece.start : piece.stop]
+            if piece.owner == self._server_comm.rank:
                 assert self.shard is not None
-                part.copy_(self.shard.point)
-            self._colleagues.broadcast(part, root=piece.owner)
+                shard_weights.copy_(self.shard.point)
+            self._server_comm.broadcast(shard_weights, root=piece.owner)
 
 
-def hold_shard(task: Task, comm: Communicator, colleagues: Communicator, plan: Minimisation) -> None:
-    """As a server that does not coordinate: do what the coordinator and the workers ask for, until the end."""
-    holder = Holder(task, comm, colleagues, plan)
-    assert holder.shard is not None
+def hold_shard(task: Task, comm: Communicator, server_comm: Communicator, plan: Minimisation) -> None:
+    """Run a shard server: handle the coordinator's commands and the workers' requests until the task ends."""
+    endpoint = Holder(task, comm, server_comm, plan)
+    assert endpoint.shard is not None
     report = WorkReport(ReportKind.BEGIN)
     while not (report.kind == ReportKind.BRING and report.examples == END):
         try:
-            source = comm.recv(room := WorkReport.room(), None, BatchTag.REPORT)
-            report = WorkReport.read(room)
+            source = comm.recv(buffer := WorkReport.room(), None, BatchTag.REPORT)
+            report = WorkReport.read(buffer)
             if source >= plan.servers:
-                if holder.serve(source, report):
-                    holder.answer(_landed(report).tensor(), 0, BatchTag.REPORT)
+                if endpoint.serve(source, report):
+                    endpoint.answer(_make_receipt(report).tensor(), 0, BatchTag.REPORT)
             elif report.kind == ReportKind.BRING:
-                holder.bring()
+                endpoint.bring()
                 if report.examples == SAVE:
-                    task.save(colleagues)
+                    task.save(server_comm)
             else:
-                obey(comm, holder.shard, report)
-        except PeerLost as lost:
-            check_servers(lost, plan.servers)
-    stop = share_ending(task, colleagues, 0)
-    task.save(colleagues)
+                obey(comm, endpoint.shard, report)
+        except PeerLost as error:
+            check_servers(error, plan.servers)
+    stop = share_ending(task, server_comm, 0)
+    task.save(server_comm)
     if stop:
         raise task.interrupted(stop)
 
 
-def check_servers(lost: PeerLost, servers: int) -> None:
-    """Go on without workers, but not without a server.
-
-    Raises:
-        PeerLost: one of those is dead.
-    """
-    dead = frozenset(rank for rank in lost.ranks if rank < servers)
+def check_servers(error: PeerLost, servers: int) -> None:
+    """Raise `PeerLost` if the failed ranks include a server. Training can survive only the failure of workers."""
+    dead = frozenset(rank for rank in error.ranks if rank < servers)
     if dead:
-        raise PeerLost(dead) from lost
+        raise PeerLost(dead) from error
 
 
-def _landed(report: WorkReport) -> WorkReport:
+def _make_receipt(report: WorkReport) -> WorkReport:
     return replace(report, kind=ReportKind.LANDED)
 
 
-def _is_over(request: Request) -> bool:
+def _is_complete(request: Request) -> bool:
     try:
         return request.done()
-    except PeerLost:  # it hears of a death here, and the next `recv` says so, too
+    except PeerLost:  # the next `recv` reports this failure, too
         return True

@@ -1,11 +1,13 @@
-"""Copies of every shard on several servers, so that a run outlives the death of any of them.
+"""Parameter servers that replicate every shard, so that training survives the failure of any server.
 
-Chilimbi, Suzue, Apacible & Kalyanaraman 2014, "Project Adam: building an efficient and scalable deep learning training
-system", section 3.3: each shard has three copies, one of them primary, which passes updates on; when a server is lost,
-another copy becomes primary, and a new one is made elsewhere. Who is lost is said by MPI, the same to all in the end.
+The design follows Chilimbi, Suzue, Apacible & Kalyanaraman 2014, "Project Adam: building an efficient and scalable deep
+learning training system", section 3.3. There, each shard has three copies, and the primary copy forwards updates to the
+others. When a server fails, another copy becomes the primary and a new copy is created elsewhere. Here, MPI reports the
+failures, and all ranks eventually learn of the same ones.
 
-    worker ──push 7──► primary ──push 7──► the other holders        in the order in which the primary applies them
+    worker ──push 7──► primary ──push 7──► backups        in the order in which the primary applies the pushes
            ◄──done─────        ◄──ack─────
 
-A worker asks again, with the same number, what a server has not answered when it dies; a holder knows the numbers.
+If a server fails before it replies, the worker sends the request to the new primary. Pushes are numbered, so a server
+can recognize a repeated push and does not apply it twice.
 """

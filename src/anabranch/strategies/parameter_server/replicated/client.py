@@ -1,4 +1,4 @@
-"""The worker's side of replicated shards: a request goes to the primary, and to its successor if that fails."""
+"""Worker-side client of replicated parameter servers, which resends a request to a backup if the primary fails."""
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
@@ -18,15 +18,16 @@ from anabranch.strategies.parameter_server.replicated.messages import FIRST, Hol
 from anabranch.strategies.parameter_server.transport import PushInfo, WorkerTotals
 
 SendRequest = Callable[[int, int], Iterator[Request]]
-"""Called with a server and a shard. Sends the request, and yields the receives of its answer.
+"""Function that sends a request for a shard to a server, and yields the pending receives of the reply.
 
-The sends need no waiting for: an answer implies that the server has received them.
+Its arguments are the server's rank and the shard's index. The caller need not wait for the sends, because a reply
+implies that the server has received them.
 """
 
 
 @dataclass
 class _ServerCall:
-    """The requests in flight to one server. It answers in the order of the requests."""
+    """The requests in flight to one server, which replies to them in order."""
 
     server: int
     shards: list[int]
@@ -34,13 +35,13 @@ class _ServerCall:
 
 
 class RetryingRequest:
-    """A request to the primaries of some shards, which is repeated for each shard whose primary fails.
+    """A request to the primary servers of some shards, which is resent to the new primary when a server fails.
 
     Args:
-        comm: contains the servers.
-        holders: this worker's view of the servers.
-        shards: the indices of the shards.
-        send: sends the request for one shard.
+        comm: Communicator that includes the servers.
+        holders: This worker's view of which servers store each shard.
+        shards: Indices of the shards.
+        send: Function that sends the request for one shard.
     """
 
     def __init__(self, comm: Communicator, holders: Holders, shards: Iterable[int], send: SendRequest) -> None:
@@ -49,7 +50,7 @@ class RetryingRequest:
         self._start(shards)
 
     def done(self) -> bool:
-        """Return whether every primary has answered."""
+        """Return whether the primary server of every requested shard has replied."""
         for call in list(self._calls):
             try:
                 call.receives = [request for request in call.receives if not request.done()]
@@ -61,7 +62,7 @@ class RetryingRequest:
         return not self._calls
 
     def wait(self) -> None:
-        """Block until every primary has answered."""
+        """Block until the primary server of every requested shard has replied."""
         while self._calls:
             call = self._calls[0]
             try:
@@ -87,7 +88,10 @@ class RetryingRequest:
                 self._retry(call, error)
 
     def _retry(self, call: _ServerCall, error: PeerLost) -> None:
-        """Repeat `call` with the successors of its server. Raise if that server is alive, or was the last one."""
+        """Resend the requests of a failed server to the new primaries of its shards.
+
+        Raise if `error` does not concern that server, or if no server is left.
+        """
         self._holders.remove_failed(error.ranks | self._comm.failed())
         if call.server not in self._holders.dead:
             raise error
@@ -114,7 +118,7 @@ class ReplicatedClient(BaseClient):
         self._pushes = 0
 
     def start_fetch(self, out: Tensor, taken: int) -> PendingReply:
-        """Request every shard from its primary, into `out` [P]."""
+        """Start fetching every shard from its primary server into the flat weight vector `out` [P]."""
         self._taken = taken
         answers, compressed = [self._answer_type.room() for _ in self.shards.pieces], CompressedShards()
 
@@ -127,9 +131,9 @@ class ReplicatedClient(BaseClient):
     def start_push(
         self, x: Tensor, versions: Sequence[int], note: PushInfo, factors: Sequence[SufficientFactors] = ()
     ) -> Request:
-        """Send every shard of `x` [P] to its primary.
+        """Start sending every shard of the update `x` [P] to its primary server.
 
-        The push completes when all holders have it. Until then `x` must not change, because it may be sent again.
+        The push completes when all backups have it. Until then `x` must not change, because it may be sent again.
         """
         self._pushes += 1
         template = ReplicatedHeader(Kind.PUSH, number=self._pushes, stop=self._stop_reason)
@@ -143,19 +147,22 @@ class ReplicatedClient(BaseClient):
         return self._track_reply(self._request_all_shards(send), answers)
 
     def await_end(self, epoch: int) -> Request:
-        """Ask the leader to answer when `epoch` has ended."""
+        """Return a request that completes when the leader server reports that `epoch` has ended."""
         header = ReplicatedHeader(Kind.WAIT, version=epoch, taken=self._taken, stop=self._stop_reason)
         answer = self._answer_type.room()
         return self._track_reply(self._request_leader(header, answer, Tag.STATUS), [answer])
 
     def roster(self, workers: int) -> frozenset[int]:
-        """Ask the leader which workers have failed."""
+        """Ask the leader server which workers have failed, and return their indices."""
         dead = torch.zeros(workers, dtype=torch.int64)
         self._request_leader(ReplicatedHeader(Kind.ROSTER, taken=self._taken), dead, Tag.DEAD).wait()
         return frozenset(dead.nonzero().view(-1).tolist())
 
     def finish(self, totals: WorkerTotals, left_out: int = 0) -> None:
-        """Report that this worker has finished. It skipped `left_out` examples because a quorum ended the epoch."""
+        """Send this worker's final statistics to the leader server.
+
+        `left_out` is the number of examples that the worker skipped because a quorum ended an epoch early.
+        """
         header = ReplicatedHeader(Kind.FINISH, examples=left_out, taken=self._taken)
         answer = self._answer_type.room()
         request = self._request_leader(header, answer, Tag.FINAL, [(totals.tensor(), Tag.PAYLOAD)])
@@ -165,7 +172,7 @@ class ReplicatedClient(BaseClient):
         return RetryingRequest(self._comm, self._holders, range(len(self.shards.pieces)), send)
 
     def _request_leader(self, header: ReplicatedHeader, answer: Tensor, tag: Tag, body: Body = ()) -> RetryingRequest:
-        """Send a request to the first shard's primary, and receive its answer, which has `tag`, into `answer`."""
+        """Send a request to the leader server, and start receiving its reply, which has `tag`, into `answer`."""
 
         def send(server: int, _shard: int) -> Iterator[Request]:
             self._send_request(server, header, body)

@@ -1,6 +1,7 @@
-"""The replicated protocol: which servers hold each shard, and the messages that they exchange.
+"""Placement of replicated shards on parameter servers, and the messages of the replication protocol.
 
-Every message starts with a `ReplicatedHeader`. A push is answered once all holders of the shard have it.
+The servers that store a copy of a shard are its holders. The first holder is the primary, and the others are backups.
+Every message starts with a `ReplicatedHeader`. A push is acknowledged once all holders of the shard have it.
 """
 
 import json
@@ -20,9 +21,9 @@ from anabranch.strategies.parameter_server.partition import Partition, Piece
 
 
 class ServerKind(IntEnum):
-    """The kinds of message between servers. Their values do not overlap with `Kind`."""
+    """Types of messages between parameter servers. The values do not overlap with those of `Kind`."""
 
-    ENTRY = 100  # an operation of the primary on a shard, which the other holders repeat
+    ENTRY = 100  # a log entry: an operation of the primary on a shard, which the backups repeat
     COPY = 101  # a complete shard, for a new holder
     ACK = 102  # to the primary: this holder has all entries up to `sequence`
     GATHER = 103  # from the leader: send the shard's weights
@@ -33,13 +34,13 @@ class ServerKind(IntEnum):
 
 @dataclass(frozen=True)
 class ReplicatedHeader(RequestHeader):
-    """The header of a worker's request, or of a message between servers.
+    """Header of a worker's request to a replicated parameter server, or of a message between two servers.
 
     Attributes:
-        number: the worker's count of its pushes, from 1. 0 in other messages.
-        worker: the rank of the worker, when a primary forwards a push.
-        sequence: the position of an entry in the shard's log, from 1.
-        epoch: the epoch whose learning rate applies.
+        number: One-based count of the worker's pushes, or 0 in other messages.
+        worker: Rank of the worker, when a primary forwards a push.
+        sequence: One-based position of an entry in the shard's replication log.
+        epoch: Epoch whose learning rate applies.
     """
 
     number: int = 0
@@ -53,8 +54,8 @@ class Payload:
     """JSON metadata and named tensors that are sent together.
 
     Attributes:
-        metadata: includes the dtypes and shapes of the tensors.
-        content: the bytes of the tensors.
+        metadata: JSON-serializable values, including the dtypes and shapes of the tensors.
+        content: Concatenated bytes of the tensors.
     """
 
     metadata: dict[str, Any]
@@ -106,91 +107,89 @@ class Payload:
         return type(self)(metadata, content)
 
 
-# Which servers hold a shard: a function of the shard, the number of copies, and who is dead, the same for all ranks.
-#
-# Every shard has an order of all servers. Its owner comes first, then the others, beginning elsewhere for each of the
-# owner's shards, so that all inherit alike from a dead one. The first living servers hold the shard; the very first is
-# its primary. Of four servers, for the shards of server 1:
-#
-#     slot 0      1 2 3 0         with two copies: on 1 and 2; when 1 is dead, on 2 and 3; when 2 is, on 1 and 3
-#     slot 1      1 3 0 2
-#     slot 2      1 0 2 3
-#
-# So a death only ever adds holders behind those that there are: the first living one has the shard, if any has.
-
-
 FIRST = 0
-"""The index of the shard whose primary is the leader, which counts the task's progress for all servers."""
+"""Index of the shard whose primary server is the leader, which tracks the task's progress for all servers."""
 
 
 def order(piece: Piece, servers: int) -> tuple[int, ...]:
-    """All of `servers`, in the order in which they hold the shard."""
+    """Return the ranks of all `servers` servers, in order of their priority for storing the shard `piece`.
+
+    The shard's owner comes first. The other servers follow in a rotation that differs between the owner's shards, so
+    the shards of a failed server are spread evenly over the survivors. The first surviving servers hold the shard, and
+    the very first is its primary. For the shards of server 1, with four servers:
+
+        slot 0      1 2 3 0         two copies: on 1 and 2; on 2 and 3 if 1 fails; on 1 and 3 if 2 fails
+        slot 1      1 3 0 2
+        slot 2      1 0 2 3
+
+    A failure only adds holders after the existing ones. So if any survivor has the shard, the first survivor has it.
+    """
     others = [(piece.owner + step) % servers for step in range(1, servers)]
     first = piece.slot % len(others) if others else 0
     return piece.owner, *others[first:], *others[:first]
 
 
 def holders(piece: Piece, servers: int, copies: int, dead: Collection[int]) -> tuple[int, ...]:
-    """Those of `servers` that hold the shard, its primary first, when these are `dead`."""
+    """Return the ranks of up to `copies` surviving servers that store the shard `piece`, with the primary first."""
     return tuple([server for server in order(piece, servers) if server not in dead][:copies])
 
 
 class AllCopiesLost(PeerLost):
-    """Servers have died, and with them all copies of some shard, before one could be copied again."""
+    """Error raised when all servers that store some shard fail before the shard can be copied to another server."""
 
     def __init__(self, dead: Collection[int]) -> None:
         names = ", ".join(str(server) for server in sorted(dead))
         super().__init__(
             dead,
-            f"servers {names} are lost, and with them all copies of some parameters: start again with "
-            f"{flag('resume')}, which continues from the last checkpoint.",
+            f"Parameter servers {names} failed, and all copies of some parameters were lost. "
+            f"Restart with {flag('resume')} to continue from the last checkpoint.",
         )
 
 
 class Holders:
-    """Who holds each shard, as far as one rank knows.
+    """Mapping from each shard to the servers that store it, given the failures that this rank knows of.
 
     Args:
-        shards: how the parameters are cut, over all servers.
-        copies: of each shard, as long as so many servers live.
+        shards: Partition of the parameters over all servers.
+        copies: Number of copies of each shard, as long as enough servers survive.
 
     Attributes:
-        servers: how many there were at first: ranks 0, 1, …
-        dead: those of them that are known to be.
+        servers: Initial number of servers. Their ranks are 0, 1, …
+        dead: Ranks of the servers that are known to have failed.
     """
 
     def __init__(self, shards: Partition, copies: int) -> None:
         self.servers, self.dead = shards.owners, frozenset[int]()
         self._shards, self._copies = shards, copies
-        self._each = self._assign_holders()
+        self._holders_by_shard = self._assign_holders()
 
     def of(self, shard: int) -> tuple[int, ...]:
-        """The holders of the shard of this number, its primary first."""
-        return self._each[shard]
+        """Return the ranks of the servers that store `shard`, with the primary first."""
+        return self._holders_by_shard[shard]
 
     def primary(self, shard: int) -> int:
-        """Who answers for it."""
-        return self._each[shard][0]
+        """Return the rank of the primary server of `shard`, which handles the workers' requests for it."""
+        return self._holders_by_shard[shard][0]
 
     def led_by(self, server: int) -> list[int]:
-        """The numbers of the shards whose primary that is."""
-        return [shard for shard, each in enumerate(self._each) if each[0] == server]
+        """Return the indices of the shards whose primary is `server`."""
+        return [shard for shard, servers in enumerate(self._holders_by_shard) if servers[0] == server]
 
     def remove_failed(self, ranks: Iterable[int]) -> bool:
-        """Record failed ranks, and return whether they include a new server. Raise if no server is left."""
-        fresh = {rank for rank in ranks if rank < self.servers} - self.dead
-        if not fresh:
+        """Record failed ranks, and return whether they include a newly failed server. Raise if no server is left."""
+        newly_failed = {rank for rank in ranks if rank < self.servers} - self.dead
+        if not newly_failed:
             return False
-        self.dead |= fresh
+        self.dead |= newly_failed
         if len(self.dead) == self.servers:
             raise AllCopiesLost(self.dead)
-        self._each = self._assign_holders()
+        self._holders_by_shard = self._assign_holders()
         return True
 
     def before(self, shard: int, server: int) -> frozenset[int]:
-        """Who must be dead where somebody takes `server` for the primary of that shard."""
-        each = order(self._shards.pieces[shard], self.servers)
-        return frozenset(each[: each.index(server)])
+        """Return the servers that must have failed for `server` to be the primary of `shard`."""
+        priority = order(self._shards.pieces[shard], self.servers)
+        return frozenset(priority[: priority.index(server)])
 
     def _assign_holders(self) -> list[tuple[int, ...]]:
         return [holders(piece, self.servers, self._copies, self.dead) for piece in self._shards.pieces]

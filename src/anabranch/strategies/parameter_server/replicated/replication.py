@@ -1,7 +1,7 @@
-"""The copies of shards on one server, and the protocol that keeps them identical to those on other servers.
+"""Primary-backup replication, which keeps the copies of a parameter shard identical on several servers.
 
-The primary of a shard numbers its operations, the entries, and forwards them to the other holders, the backups. An
-entry is committed when all backups have acknowledged it. Workers get their replies only then.
+The primary of a shard numbers its operations as log entries, and forwards them to the other servers that store the
+shard, the backups. An entry is committed when all backups have acknowledged it. Workers get their replies only then.
 """
 
 from collections import Counter, deque
@@ -33,16 +33,18 @@ _STARTS = "starts"
 
 
 class ShardCopy:
-    """One copy of a shard. Copies that apply the same entries in the same order are bitwise identical.
+    """One server's copy of a parameter shard, with its optimizer state.
+
+    Copies that apply the same log entries in the same order are bitwise identical.
 
     Args:
-        piece: the shard.
-        weights: [P], the initial weights of all shards.
-        update: the effect of a push.
+        piece: Range of the flat weight vector that the shard covers.
+        weights: Initial weights of all shards, [P].
+        update: Specification of how a push changes the weights.
 
     Attributes:
-        sequence: the number of the last entry in this copy.
-        epoch: the epoch whose learning rate the last push used.
+        sequence: Sequence number of the last log entry in this copy.
+        epoch: Epoch whose learning rate the last push used.
     """
 
     def __init__(self, piece: Piece, weights: Tensor, update: Update) -> None:
@@ -54,7 +56,7 @@ class ShardCopy:
 
     @property
     def weights(self) -> Tensor:
-        """The shard's weights [n], not a copy."""
+        """The shard's weights [n], as a reference to the stored tensor."""
         return self._store.memory
 
     @property
@@ -68,11 +70,11 @@ class ShardCopy:
         return self._store.staleness
 
     def has(self, worker: int, number: int) -> bool:
-        """Return whether push `number` of the rank `worker` has been applied."""
+        """Return whether the push with this `number` from rank `worker` has already been applied."""
         return self._last_push.get(worker, 0) >= number
 
     def apply(self, x: Tensor, base: int, worker: int, number: int, epoch: int) -> None:
-        """Apply a push of `x` [n] that was computed from version `base`. `x` may be overwritten."""
+        """Apply a worker's update `x` [n], computed from version `base` of the weights. `x` may be overwritten."""
         if self._optimizer is not None and epoch > self.epoch:
             self._optimizer.advance(epoch)
         self._store.apply(0, x, min(base, self.version))  # a failed primary may not have forwarded its last pushes
@@ -88,7 +90,7 @@ class ShardCopy:
             self._optimizer.restore(state)
 
     def export(self, *, with_optimizer: bool = True) -> Payload:
-        """Return everything that another server needs to continue with this shard, or omit the optimizer state."""
+        """Serialize this shard's weights, counters and, optionally, optimizer state for sending to another server."""
         tensors = {WEIGHTS: self.weights}
         if with_optimizer:
             tensors |= {_OPTIMIZER_PREFIX + name: tensor for name, tensor in self.state().items()}
@@ -119,19 +121,19 @@ class ShardCopy:
 
 
 def extract_optimizer_state(tensors: dict[str, Tensor]) -> dict[str, Tensor]:
-    """Return the optimizer state among the tensors of an exported shard."""
+    """Return the optimizer state contained in the tensors that `ShardCopy.export` produced."""
     prefix = _OPTIMIZER_PREFIX
     return {name.removeprefix(prefix): tensor for name, tensor in tensors.items() if name.startswith(prefix)}
 
 
 class Snapshot:
-    """The optimizer state of all shards as checkpoints store it, so that a run can resume with other shards.
+    """The optimizer state of all shards in checkpoint format, which lets a run resume with a different sharding.
 
-    State per weight is stored as one tensor [P]. A scalar, such as the step count, has one value per shard.
+    Per-weight state is stored as one tensor [P]. A scalar, such as the step count, has one value per shard.
 
     Args:
-        length: P.
-        tensors: the `tensors` of an earlier snapshot.
+        length: Total number of weights, P.
+        tensors: The `tensors` attribute of an earlier snapshot.
     """
 
     def __init__(self, length: int, tensors: dict[str, Tensor] | None = None) -> None:
@@ -142,7 +144,7 @@ class Snapshot:
         """Store the optimizer state of one shard."""
         piece = shards.pieces[shard]
         if state and _STARTS not in self.tensors:
-            self.tensors[_STARTS] = torch.tensor([each.start for each in shards.pieces])
+            self.tensors[_STARTS] = torch.tensor([shard_piece.start for shard_piece in shards.pieces])
         for name, tensor in state.items():
             per_weight = tensor.dim() > 0
             size = self._length if per_weight else len(shards.pieces)
@@ -153,7 +155,7 @@ class Snapshot:
                 stored[shard] = tensor
 
     def state(self, piece: Piece) -> dict[str, Tensor]:
-        """Return the optimizer state for `piece`, which need not be one of the stored shards."""
+        """Return the optimizer state for the weight range `piece`, which need not match a stored shard."""
         if _STARTS not in self.tensors:
             return {}
         shard = int((self.tensors[_STARTS] <= piece.start).sum()) - 1
@@ -165,7 +167,10 @@ class Snapshot:
 
 
 class Backups:
-    """A primary's view of one shard's backups, and the replies that wait for them. `servers` start up to date."""
+    """A primary server's record of which log entries each backup of a shard has acknowledged.
+
+    It also queues the replies to workers that wait for these acknowledgments. The initial `servers` are up to date.
+    """
 
     def __init__(self, servers: Iterable[int] = ()) -> None:
         self._acknowledged = dict.fromkeys(servers, 0)  # the last entry that each backup has
@@ -176,7 +181,7 @@ class Backups:
 
     @property
     def has_deferred_replies(self) -> bool:
-        """Whether a reply is still unsent."""
+        """Whether any reply to a worker is still queued."""
         return bool(self._deferred)
 
     def add(self, server: int) -> None:
@@ -184,7 +189,7 @@ class Backups:
         self._acknowledged[server] = -1
 
     def acknowledge(self, server: int, sequence: int) -> None:
-        """Record that `server` has all entries up to `sequence`."""
+        """Record that the backup `server` has all log entries up to `sequence`."""
         if server in self._acknowledged:
             self._acknowledged[server] = max(self._acknowledged[server], sequence)
 
@@ -195,36 +200,37 @@ class Backups:
         self._deferred = deque(reply for reply in self._deferred if reply[1] not in failed)
 
     def defer_reply(self, sequence: int, rank: int, tag: int) -> None:
-        """Hold a reply to `rank` back until the entry `sequence` is committed."""
+        """Queue a reply to `rank` until all backups have acknowledged the log entry `sequence`."""
         self._deferred.append((sequence, rank, tag))
 
     def get_committed(self, last: int) -> int:
-        """Return the last entry that all holders have. `last` is the primary's."""
+        """Return the sequence number of the last log entry that all backups have, or `last` if there are no backups."""
         return min(self._acknowledged.values(), default=last)
 
     def pop_due_replies(self) -> Iterator[tuple[int, int]]:
-        """Yield the receiver and the tag of each reply whose entry is committed."""
+        """Dequeue the replies whose log entries all backups have acknowledged, and yield their ranks and tags."""
         while self._deferred and self._deferred[0][0] <= self.get_committed(self._deferred[0][0]):
             _, rank, tag = self._deferred.popleft()
             yield rank, tag
 
 
 class Replication:
-    """The shards on one server. It is the primary of some, and a backup of the others.
+    """The shard copies on one server, which is the primary of some shards and a backup of the others.
 
     Args:
-        comm: ranks 0, 1, … are the servers.
-        outbox: this rank's sends.
-        holders: this rank's view of the servers.
-        shards: the partition of the parameters.
-        weights: [P], the initial weights.
-        update: the effect of a push.
-        codec: compresses pushes, or None.
-        charge: called with the number of updated weights.
-        export_leader_state: returns the state for the next leader, which accompanies each entry of the first shard.
+        comm: Communicator whose first ranks are the servers.
+        outbox: This rank's pending sends.
+        holders: This rank's view of which servers store each shard.
+        shards: Partition of the parameters.
+        weights: Initial weights, [P].
+        update: Specification of how a push changes the weights.
+        codec: Codec with which pushes are compressed, or None.
+        charge: Callback that accounts for simulated time, given the number of updated weights.
+        export_leader_state: Function that returns the state which the next leader needs. This state accompanies each
+            log entry of the first shard.
 
     Attributes:
-        leader_state: the last such state that this server has received.
+        leader_state: Most recent leader state that this server has received.
     """
 
     def __init__(
@@ -249,7 +255,10 @@ class Replication:
         self._unreplicated: int | None = None  # the shard between `apply_if_new` and `replicate`
 
     def __getitem__(self, shard: int) -> ShardCopy:
-        """Return this server's copy. It is asked for a shard that it lacks only if all holders have failed."""
+        """Return this server's copy of `shard`.
+
+        A missing copy raises `AllCopiesLost`, because it is requested only if all servers that had one have failed.
+        """
         if shard not in self._copies:
             raise AllCopiesLost(self._holders.dead)
         return self._copies[shard]
@@ -260,12 +269,15 @@ class Replication:
             copy.resume(snapshot.state(self._shards.pieces[shard]))
 
     def receive_push(self, source: int, header: ReplicatedHeader) -> Pushed:
-        """Receive the push that follows `header`."""
+        """Receive from rank `source` the pushed update that `header` announces."""
         piece, weights = self._shards.pieces[header.piece], self._copies[header.piece].weights
         return Pushed.receive(self._comm, source, header.cuts, piece.start, torch.empty_like(weights), self._codec)
 
     def apply_if_new(self, header: ReplicatedHeader, pushed: Pushed) -> bool:
-        """Apply a push on the primary unless it is a repetition. If this returns True, `replicate` must follow."""
+        """Apply a push on the primary server unless it is a duplicate, and return whether it was applied.
+
+        If it was, the caller must call `replicate` next.
+        """
         copy = self._copies[header.piece]
         if copy.has(header.worker, header.number):
             return False
@@ -274,7 +286,7 @@ class Replication:
         return True
 
     def replicate(self, header: ReplicatedHeader, pushed: Pushed | None = None) -> None:
-        """Send the next entry to the backups. Without a push, it carries only the leader's state."""
+        """Send the shard's next log entry to its backups. If `pushed` is None, the entry has only the leader state."""
         shard, copy = header.piece, self._copies[header.piece]
         copy.sequence += 1
         self._unreplicated = None
@@ -291,31 +303,34 @@ class Replication:
         self._initialize_backups(shard)
 
     def defer_reply(self, shard: int, rank: int, tag: int) -> None:
-        """Hold a reply to `rank` back until the shard's current entry is committed."""
+        """Queue a reply to `rank` until all backups have acknowledged the latest log entry of `shard`."""
         self._backups[shard].defer_reply(self._copies[shard].sequence, rank, tag)
 
     def pop_due_replies(self) -> list[tuple[int, int]]:
-        """Return the receiver and the tag of each reply that can be sent now."""
+        """Dequeue the replies that no longer wait for a backup, and return their destination ranks and tags."""
         return [reply for backups in self._backups.values() for reply in backups.pop_due_replies()]
 
     def has_deferred_replies(self, shard: int) -> bool:
-        """Return whether a reply about `shard` is still unsent."""
+        """Return whether any reply to a request for `shard` is still queued."""
         return self._backups[shard].has_deferred_replies
 
     def get_committed(self, shard: int) -> int:
-        """Return the last entry of `shard` that a failure of its primary cannot undo."""
+        """Return the sequence number of the last log entry of `shard` that would survive a failure of its primary."""
         return self._backups[shard].get_committed(self._copies[shard].sequence)
 
     def follow(self, source: int, header: ReplicatedHeader) -> None:
-        """Apply an entry or a complete shard from the primary `source`. If it fails while sending, nothing changes."""
+        """Receive a log entry or a full shard copy from the primary server `source`, apply it, and acknowledge it.
+
+        If the primary fails while sending, the local copy is left unchanged.
+        """
         shard, device = header.piece, self._weights.device
-        complete = Payload.receive(self._comm, source, Tag.COPY, device) if header.kind == ServerKind.COPY else None
-        pushed = self.receive_push(source, header) if header.number and not complete else None
+        full_copy = Payload.receive(self._comm, source, Tag.COPY, device) if header.kind == ServerKind.COPY else None
+        pushed = self.receive_push(source, header) if header.number and not full_copy else None
         if shard == FIRST:
             self.leader_state = Payload.receive(self._comm, source, Tag.LEADER_STATE, device)
-        if complete:
+        if full_copy:
             self._copies[shard] = self._build_copy(shard)
-            self._copies[shard].restore(complete)
+            self._copies[shard].restore(full_copy)
         elif pushed:
             self._apply(self._copies[shard], header, pushed)
         self._copies[shard].sequence = header.sequence
@@ -323,11 +338,14 @@ class Replication:
         self._outbox.send(ack.tensor(), source, Tag.REQUEST)
 
     def acknowledge(self, server: int, header: ReplicatedHeader) -> None:
-        """Record an acknowledgement from the backup `server`."""
+        """Record an acknowledgment from the backup `server`."""
         self._backups[header.piece].acknowledge(server, header.sequence)
 
     def remove_failed(self, ranks: frozenset[int]) -> None:
-        """Continue without `ranks`, which `holders` has already removed, and send shards to their new holders."""
+        """Stop waiting for the failed `ranks`, and copy this primary's shards to their new backups.
+
+        The caller must already have removed `ranks` from `holders`.
+        """
         for backups in self._backups.values():
             backups.remove_failed(ranks)
         for shard in self._holders.led_by(self._comm.rank):
@@ -336,7 +354,7 @@ class Replication:
                 self._initialize_backups(shard)
 
     def _initialize_backups(self, shard: int) -> None:
-        """Send the complete shard to the holders that lack it, or that followed another primary."""
+        """Send a full copy of `shard` to each backup that lacks one, or that was updated by a previous primary."""
         for server in self._holders.of(shard)[1:]:
             if server not in self._backups[shard]:
                 copy = self[shard]

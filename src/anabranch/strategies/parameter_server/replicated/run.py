@@ -1,6 +1,6 @@
-"""An asynchronous task on parameter servers with replicated shards, in which any rank may fail.
+"""Asynchronous training on parameter servers with replicated shards, which tolerates the failure of any rank.
 
-The ranks synchronize only at the start of the task (`meeting.py`) and at its end. In between, all messages are
+The ranks synchronize only at the start of the task (`membership.py`) and at its end. In between, all messages are
 point-to-point.
 """
 
@@ -38,7 +38,7 @@ from anabranch.types import Step
 
 
 def run_replicated(task: Task, comm: Communicator, plan: Plan, work: Work) -> Iterator[Step]:
-    """Run this rank's part of `task`, as a server or a worker, with several copies of each shard."""
+    """Train `task` with replicated parameter shards, with this rank acting as either a server or a worker."""
     weights, copies = task.objective.weights, plan.hosting.copies
     task.keep("weights", weights)
     members = together(comm, lambda alive: rendezvous(task, alive, comm.rank, plan))
@@ -55,7 +55,10 @@ def run_replicated(task: Task, comm: Communicator, plan: Plan, work: Work) -> It
 
 
 class _ReplicatedServerRole(ServerRole):
-    """The role of a `ReplicatedServer`. Every server has a tracker, because any of them may become the leader."""
+    """Driver of a rank that runs a `ReplicatedServer`.
+
+    Every server has an epoch tracker, because any of them may become the leader.
+    """
 
     _server: ReplicatedServer
 
@@ -101,15 +104,15 @@ class _ReplicatedServerRole(ServerRole):
 
 @dataclass(frozen=True)
 class _Shutdown:
-    """One rank's part in the end of a task, where all survivors get the weights and the outcome.
+    """The final phase of a task, in which all surviving ranks receive the trained weights and the task's outcome.
 
     Attributes:
-        task: the task that ends.
-        members: the ranks that started it.
-        shards: the partition of the parameters.
-        copies: the replication factor.
-        server: this rank's server, or None on a worker.
-        tracker: this rank's tracker, or None on a worker.
+        task: Task that is ending.
+        members: Ranks that started the task.
+        shards: Partition of the parameters.
+        copies: Replication factor.
+        server: This rank's server, or None on a worker.
+        tracker: This rank's epoch tracker, or None on a worker.
     """
 
     task: Task
@@ -120,14 +123,20 @@ class _Shutdown:
     tracker: EpochTracker | None = None
 
     def run(self, comm: Communicator) -> None:
-        """Share the result among the survivors of `comm`, which contains all members, and save it. Collective."""
+        """Distribute the final weights and outcome to the surviving ranks, and save a checkpoint.
+
+        This is a collective call. `comm` must include all ranks that started the task.
+        """
         task = self.task
         outcome = together(comm, self._share_result)
         task.succeed(outcome["task"])
         saved = False
 
         def save_on_first(alive: Communicator) -> str:
-            """Save on the first survivor. If that rank fails, `together` calls this again with the next one."""
+            """Save a checkpoint on the first surviving rank, and return that rank's task state on all ranks.
+
+            If that rank fails, `run_on_survivors` calls this function again, and the next rank saves.
+            """
             nonlocal saved
             if alive.rank == 0 and not saved:
                 task.lead()
@@ -144,7 +153,7 @@ class _Shutdown:
             raise task.interrupted(outcome["stop"] - SIGNALLED)
 
     def _share_result(self, alive: Communicator) -> dict[str, Any]:
-        """Give every survivor the weights, and return the first rank's description of the outcome. Collective."""
+        """Send the final weights to all surviving ranks, and return the task's outcome on each of them. Collective."""
         members = self.members
         ranks = torch.zeros(alive.size, dtype=torch.int64)
         alive.allgather(torch.tensor([members.comm.rank]), ranks)
@@ -169,7 +178,7 @@ class _Shutdown:
         return cast(dict[str, Any], json.loads(share_text(alive, outcome)))
 
     def _broadcast_shards(self, alive: Communicator, roots: list[int]) -> Snapshot:
-        """Send each shard's weights from its root to all ranks, and its optimizer state to the first rank."""
+        """Broadcast each shard's weights from its rank in `roots`, and collect its optimizer state on rank 0."""
         weights, outbox = self.task.objective.weights, Outbox(alive)
         snapshot = Snapshot(len(weights))
         for shard, (piece, root) in enumerate(zip(self.shards.pieces, roots, strict=True)):
@@ -188,7 +197,10 @@ class _Shutdown:
         return snapshot
 
     def _describe_outcome(self, histograms: list[Histogram], dead: frozenset[int]) -> dict[str, Any]:
-        """Return the progress, the reason for stopping and the traffic. Called on the first rank, which is a server."""
+        """Return the task's progress, stop code and traffic statistics.
+
+        This runs on the first surviving rank, which is a server.
+        """
         assert self.server is not None
         assert self.tracker is not None
         traffic = summarize_traffic(self.tracker, self.server, histograms)

@@ -1,4 +1,4 @@
-"""A server that answers workers for the shards of which it is the primary, and follows the other primaries."""
+"""A parameter server that serves workers as the primary of some shards, and acts as a backup for other shards."""
 
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
@@ -26,19 +26,19 @@ from anabranch.strategies.parameter_server.update import Update
 
 
 class ReplicatedServer(RequestHandler[ReplicatedHeader]):
-    """A server whose shards have copies, so that any rank may fail.
+    """A parameter server whose shards are replicated on other servers, so that training survives rank failures.
 
-    The primary of the first shard is the leader: it counts the task's progress for all servers.
+    The primary of the first shard is the leader, which tracks the task's progress for all servers.
     See `RequestHandler` for the arguments that are not listed here.
 
     Args:
-        copies: the replication factor.
-        weights: [P], the initial weights.
-        update: the effect of a push.
-        epoch: the epoch in which the task starts.
+        copies: Replication factor.
+        weights: Initial weights, [P].
+        update: Specification of how a push changes the weights.
+        epoch: Epoch in which the task starts.
 
     Attributes:
-        copies: the shards that this server holds.
+        copies: Shard copies that this server stores.
     """
 
     def __init__(
@@ -71,7 +71,7 @@ class ReplicatedServer(RequestHandler[ReplicatedHeader]):
 
     @property
     def is_leader(self) -> bool:
-        """Whether this server is the primary of the first shard."""
+        """Whether this server is the leader, that is, the primary of the first shard."""
         return self._holders.primary(FIRST) == self._comm.rank
 
     def count_staleness(self, shards: Iterable[int]) -> Counter[int]:
@@ -79,7 +79,7 @@ class ReplicatedServer(RequestHandler[ReplicatedHeader]):
         return sum((self.copies[shard].staleness for shard in shards), Counter())
 
     def gather_shards(self, epoch: int, *, with_optimizer: bool) -> Iterator[tuple[int, Payload]]:
-        """Advance all servers to `epoch`, and yield every shard with its index. Called on the leader."""
+        """Advance all servers to `epoch`, and yield each shard's index and exported state. Called on the leader."""
         self._epoch = max(self._epoch, epoch)
         self._notify_servers(ReplicatedHeader(ServerKind.ADVANCE, epoch=epoch))
         remaining, requested_from = deque(range(len(self._shards.pieces))), dict[int, int]()
@@ -103,7 +103,7 @@ class ReplicatedServer(RequestHandler[ReplicatedHeader]):
                     yield shard, payload
 
     def remove_failed(self, ranks: frozenset[int]) -> None:
-        """Continue without `ranks`, and take over as primary or leader where they were."""
+        """Remove the failed `ranks`, and take over as primary or leader if this server is next in line."""
         newly_dead = ranks - self._dead
         if not newly_dead:
             return
@@ -141,7 +141,10 @@ class ReplicatedServer(RequestHandler[ReplicatedHeader]):
         return self._open
 
     def _release_waiting_workers(self) -> None:
-        """End the epoch if a quorum has finished it, and answer the waiting workers once that is replicated."""
+        """End the epoch if a quorum of workers has finished it, and queue the replies to the workers that wait for it.
+
+        The replies are sent once the backups have recorded the end of the epoch.
+        """
         if not self._waiting:
             return
         epoch = self._tracker.status().epoch
@@ -154,7 +157,10 @@ class ReplicatedServer(RequestHandler[ReplicatedHeader]):
                 self.copies.defer_reply(FIRST, rank, Tag.STATUS)
 
     def _close(self) -> None:
-        """Announce that all workers have finished. Every server does so, because the leader may fail halfway."""
+        """Notify all servers and workers that the task has finished.
+
+        Every server repeats the notification, because the leader may fail while sending it.
+        """
         self._open = False
         self._notify_servers(ReplicatedHeader(ServerKind.CLOSE))
         for rank in sorted(self._get_live_workers()):  # a worker may still wait for the answer to its FINISH
@@ -191,7 +197,10 @@ class ReplicatedServer(RequestHandler[ReplicatedHeader]):
                 self.copies.follow(source, header)
 
     def _accept_primary(self, shard: int, server: int) -> None:
-        """Infer failures from a message that treats `server` as the primary of `shard`: its predecessors are dead."""
+        """Mark all servers that precede `server` in the priority order of `shard` as failed.
+
+        A message that treats `server` as the shard's primary implies these failures.
+        """
         self.remove_failed(self._holders.before(shard, server))
 
     def _handle_push(self, source: int, header: ReplicatedHeader) -> PushReports:
@@ -225,7 +234,10 @@ class ReplicatedServer(RequestHandler[ReplicatedHeader]):
         return copy.weights.clone(), copy.version
 
     def _queue_status(self) -> None:
-        """Hold the current status back until no failure can undo it: a worker that learns of the end leaves."""
+        """Queue the current task status, which workers may see only after the backups have acknowledged it.
+
+        A worker exits when it learns that the task has ended, so a server failure must not undo that status.
+        """
         self._pending_statuses.append((self.copies[FIRST].sequence, self._tracker.status()))
 
     def _build_answer(self, version: int) -> EpochAnswer:
@@ -239,7 +251,7 @@ class ReplicatedServer(RequestHandler[ReplicatedHeader]):
         self._outbox.send(x, to, tag)
 
     def _export_leader_state(self) -> Payload:
-        """Return the progress and the model buffers, which the next leader needs."""
+        """Serialize the training progress and the model buffers, which a server needs to take over as leader."""
         metadata = {  # sent as JSON, so simulated times depend on the lengths of these keys
             "task": self._tracker.account(),
             "epoch": self._epoch,
