@@ -1,11 +1,11 @@
-"""How fast convolutional networks train on one worker, next to the best loop of plain torch and to their products.
+"""Compare single-worker CNN training speed with the best plain PyTorch loop and with the bare matmuls.
 
     python benchmarks/convolutions.py
     python benchmarks/convolutions.py --network 3x32x32-conv32@5p2-max3s2-conv32@5p2-avg3s2-conv64@5p2-avg3s2-64-10
 
-All are in one process of one thread, and take turns. The loops have torch's fused optimizer, one of them pictures with
-the channels of a pixel side by side; the faster one counts. What counts is the processor's time from the end of the
-first epoch to that of the last.
+All candidates take turns in one single-threaded process. Both PyTorch loops use the fused optimizer, and one uses the
+channels-last layout. The faster loop is reported. Time is CPU time from the end of the first epoch to the end of the
+last.
 """
 
 import argparse
@@ -25,57 +25,56 @@ import anabranch
 from anabranch.models.convolutional import Convolutional, network
 from anabranch.objectives import Precision
 from anabranch.training.roofline import of_layers, step_seconds
-from harness.contestant import PRECISIONS
+from harness.candidate import PRECISIONS
 
 NETWORK = "1x28x28-conv32@5-max2-conv64@5-max2-512-256-10"
 RATE, MOMENTUM, BATCH, EPOCHS = 0.01, 0.9, 100, 3
-Contestant = Callable[[str, Precision, Tensor, Tensor], Sequence[float]]
-"""Trains a network on x, y; the processor's time at the end of each epoch."""
+TrainFunction = Callable[[str, Precision, Tensor, Tensor], Sequence[float]]
+"""Function that trains a network on (x, y) and returns the CPU time at the end of each epoch."""
 
 
 def main() -> int:
-    """Run the benchmark; return the exit code."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--network", default=NETWORK, help="as after --model cnn:, with all its parts")
-    parser.add_argument("--examples", type=int, default=3000, help="random ones, of an epoch")
+    parser.add_argument("--network", default=NETWORK, help="Full architecture, as written after --model cnn:.")
+    parser.add_argument("--examples", type=int, default=3000, help="Number of random examples per epoch.")
     parser.add_argument("--rounds", type=int, default=5)
     options = parser.parse_args()
     torch.set_num_threads(1)
-    described, chance = Convolutional.parse(options.network), torch.Generator().manual_seed(0)
-    assert described.shape is not None
-    assert described.outputs is not None
-    x = torch.rand(options.examples, *described.shape, generator=chance)
-    y = torch.randint(described.outputs, (options.examples,), generator=chance)
-    print("| products | anabranch, samples/s | best loop, samples/s | anabranch / loop | part of the products' limit |")
+    architecture, rng = Convolutional.parse(options.network), torch.Generator().manual_seed(0)
+    assert architecture.shape is not None
+    assert architecture.outputs is not None
+    x = torch.rand(options.examples, *architecture.shape, generator=rng)
+    y = torch.randint(architecture.outputs, (options.examples,), generator=rng)
+    print("| precision | anabranch, samples/s | best loop, samples/s | anabranch / loop | fraction of matmul limit |")
     print("|---|---|---|---|---|")
-    contestants: list[Contestant] = [
-        fitted,
-        partial(looped, torch.contiguous_format),
-        partial(looped, torch.channels_last),
+    candidates: list[TrainFunction] = [
+        train_with_fit,
+        partial(train_with_loop, torch.contiguous_format),
+        partial(train_with_loop, torch.channels_last),
     ]
-    products = of_layers(network(described), x[0].numel())
+    products = of_layers(network(architecture), x[0].numel())
     for precision in PRECISIONS:
         rounds = []
-        for number in range(options.rounds + 1):  # the first warms up
-            rates = [rate(train, options.network, precision, x, y) for train in contestants]
+        for number in range(options.rounds + 1):  # The first round is a warm-up.
+            rates = [measure_throughput(train, options.network, precision, x, y) for train in candidates]
             limit = BATCH / step_seconds(products, BATCH, precision)
             rounds += [(rates[0], max(rates[1:]), rates[0] / max(rates[1:]), rates[0] / limit)] * (number > 0)
-        ours, loop, ratio, fraction = (median(found) for found in zip(*rounds, strict=True))
-        print(f"| {precision} | {ours:,.0f} | {loop:,.0f} | {ratio:.2f} | {fraction:.2f} |", flush=True)
+        fit_rate, loop, ratio, fraction = (median(column) for column in zip(*rounds, strict=True))
+        print(f"| {precision} | {fit_rate:,.0f} | {loop:,.0f} | {ratio:.2f} | {fraction:.2f} |", flush=True)
     return 0
 
 
-def rate(train: Contestant, text: str, precision: Precision, x: Tensor, y: Tensor) -> float:
-    """Examples in a second of the processor's time."""
-    ends = train(text, precision, x, y)
+def measure_throughput(train: TrainFunction, spec: str, precision: Precision, x: Tensor, y: Tensor) -> float:
+    """Return the number of examples trained per second of CPU time."""
+    ends = train(spec, precision, x, y)
     return len(x) * (len(ends) - 1) / (ends[-1] - ends[0])
 
 
-def fitted(text: str, precision: Precision, x: Tensor, y: Tensor) -> Sequence[float]:
-    """By `anabranch.fit`."""
+def train_with_fit(spec: str, precision: Precision, x: Tensor, y: Tensor) -> Sequence[float]:
+    """Train with `anabranch.fit`."""
     ends = list[float]()
     anabranch.fit(
-        f"cnn:{text}",
+        f"cnn:{spec}",
         (x, y),
         test=(x[:10], y[:10]),
         epochs=EPOCHS,
@@ -90,9 +89,11 @@ def fitted(text: str, precision: Precision, x: Tensor, y: Tensor) -> Sequence[fl
     return ends
 
 
-def looped(layout: torch.memory_format, text: str, precision: Precision, x: Tensor, y: Tensor) -> Sequence[float]:
-    """By a loop of plain torch on the same layers, whose pictures lie in memory as it likes them."""
-    module = nn.Sequential(*network(Convolutional.parse(text))[1:]).to(memory_format=layout)
+def train_with_loop(
+    layout: torch.memory_format, spec: str, precision: Precision, x: Tensor, y: Tensor
+) -> Sequence[float]:
+    """Train the same layers with a plain PyTorch loop, using the memory format `layout`."""
+    module = nn.Sequential(*network(Convolutional.parse(spec))[1:]).to(memory_format=layout)
     optimizer, ends = torch.optim.SGD(module.parameters(), lr=RATE, momentum=MOMENTUM, fused=True), list[float]()
     x = x.contiguous(memory_format=layout)
     for _ in range(EPOCHS):

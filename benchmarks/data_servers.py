@@ -1,13 +1,13 @@
-"""How much of its time does a worker wait for its pictures, when it changes them itself, and when a data server does?
+"""Measure how long a worker waits for augmented images, with and without a data server.
 
     python benchmarks/data_servers.py --rounds 5
 
-One worker trains a small network on MNIST under MPI, on one core: on the pictures as they are; with an elastic
-distortion that takes about as long as the training; and with the same made by a data server, a rank on another core.
-Waiting is what passes from when the worker wants the next minibatch until it has it. The cases take turns, and each is
-told by the fastest of all its epochs, for what else the machine does only adds to them.
+One worker trains a small network on MNIST under MPI, on one core. There are three cases: no augmentation, an elastic
+distortion that takes about as long as the training, and the same distortion computed by a data server (a rank on
+another core). Waiting time runs from the request for a minibatch until its arrival. The cases take turns. Each reports
+its fastest epoch, because other load on the machine can only add time.
 
-Ends with exit code 0, or 1 if a data server leaves half of the waiting or more.
+The exit code is 1 if the data server does not remove more than half of the waiting time, and 0 otherwise.
 """
 
 import argparse
@@ -29,79 +29,78 @@ from anabranch.utils.launch import find_mpirun, mpirun_command
 AS_RANK = "--as-rank"
 ELASTIC = ("--augment", "digits,elastic=34:4")
 CASES = {
-    "as they are": (),
-    "changed by the worker": ELASTIC,
-    "changed by a data server": (*ELASTIC, "--data-servers", "1"),
+    "none": (),
+    "on the worker": ELASTIC,
+    "on a data server": (*ELASTIC, "--data-servers", "1"),
 }
-LIMIT = 600  # seconds that a run may take
+TIMEOUT = 600  # timeout of one run, in seconds
 
 
 def main() -> int:
-    """Run the benchmark; return the exit code."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--data", default="mnist")
     parser.add_argument("--model", default="mlp:784-800-10")
     parser.add_argument("--epochs", type=int, default=3)
     parser.add_argument("--rounds", type=int, default=3)
     options = parser.parse_args()
-    what = ("--data", options.data, "--model", options.model, "--epochs", str(options.epochs))
+    common = ("--data", options.data, "--model", options.model, "--epochs", str(options.epochs))
     fastest = dict.fromkeys(CASES, (math.inf, math.inf))
     for number in range(options.rounds):
         for name, case in CASES.items():
-            fastest[name] = min(fastest[name], fastest_epoch((*what, *case)))
+            fastest[name] = min(fastest[name], measure_fastest_epoch((*common, *case)))
         print(f"round {number + 1} of {options.rounds}", flush=True)
-    plain = fastest["as they are"][0]
-    print("| pictures | seconds an epoch | in proportion | of these waiting |\n|---|---|---|---|")
-    for name, (taken, waited) in fastest.items():
-        print(f"| {name} | {taken:.2f} | {taken / plain:.2f} | {waited / taken:.0%} |")
-    return int(fastest["changed by a data server"][1] >= fastest["changed by the worker"][1] / 2)
+    plain = fastest["none"][0]
+    print("| augmentation | seconds per epoch | relative time | time waiting |\n|---|---|---|---|")
+    for name, (seconds, waited) in fastest.items():
+        print(f"| {name} | {seconds:.2f} | {seconds / plain:.2f} | {waited / seconds:.0%} |")
+    return int(fastest["on a data server"][1] >= fastest["on the worker"][1] / 2)
 
 
-def fastest_epoch(arguments: tuple[str, ...]) -> tuple[float, float]:
-    """Of a run on as many cores as it has ranks: the seconds of its fastest epoch, and how many of these it waited."""
+def measure_fastest_epoch(arguments: tuple[str, ...]) -> tuple[float, float]:
+    """Train with one core per rank, and return the duration and waiting time of the fastest epoch in seconds."""
     ranks = 2 if "--data-servers" in arguments else 1
     cores = sorted(os.sched_getaffinity(0))[:ranks]
     with tempfile.TemporaryDirectory(dir="/dev/shm") as private:
-        found = Path(private) / "found.json"
+        result_file = Path(private) / "found.json"
         start = mpirun_command(find_mpirun(), ranks, private)
-        training = ["--strategy", "allreduce", "--world", "mpi", "--threads", "1", "--out", f"{private}/run"]
+        training = ["--strategy", "allreduce", "--backend", "mpi", "--threads", "1", "--out", f"{private}/run"]
         subprocess.run(
-            [*start, sys.executable, __file__, AS_RANK, str(found), *arguments, *training],
+            [*start, sys.executable, __file__, AS_RANK, str(result_file), *arguments, *training],
             preexec_fn=lambda: os.sched_setaffinity(0, cores),
             env=os.environ | {"PRTE_ALLOW_RUN_AS_ROOT": "1", "PRTE_ALLOW_RUN_AS_ROOT_CONFIRM": "1"},
             stdout=subprocess.DEVNULL,
             check=True,
-            timeout=LIMIT,
+            timeout=TIMEOUT,
         )
-        taken, waited = min(json.loads(found.read_text()))
-    return taken, waited
+        seconds, waited = min(json.loads(result_file.read_text()))
+    return seconds, waited
 
 
-def as_rank(file: Path, arguments: list[str]) -> int:
-    """Train as one rank; the worker writes what each of its epochs took, and how much of that was waiting."""
+def run_rank(file: Path, arguments: list[str]) -> int:
+    """Train as one rank. The worker writes the duration and waiting time of each epoch to `file`."""
     epochs: list[tuple[float, float]] = []
     batches = Shard.batches
 
-    def timed(shard: Shard, epoch: int) -> Iterator[Batch]:
+    def timed_batches(shard: Shard, epoch: int) -> Iterator[Batch]:
         began, waited = time.perf_counter(), 0.0
-        coming = batches(shard, epoch)
+        iterator = batches(shard, epoch)
         while True:
-            wanted = time.perf_counter()
-            batch = next(coming, None)
-            waited += time.perf_counter() - wanted
+            requested_at = time.perf_counter()
+            batch = next(iterator, None)
+            waited += time.perf_counter() - requested_at
             if batch is None:
                 break
             yield batch
         epochs.append((time.perf_counter() - began, waited))
 
-    Shard.batches = timed  # type: ignore[method-assign]
+    Shard.batches = timed_batches  # type: ignore[method-assign]
     code = anabranch(["train", *arguments])
-    if epochs:  # a data server has none
+    if epochs:  # A data server runs no epochs.
         file.write_text(json.dumps(epochs))
     return code
 
 
 if __name__ == "__main__":
     if sys.argv[1:2] == [AS_RANK]:
-        raise SystemExit(as_rank(Path(sys.argv[2]), sys.argv[3:]))
+        raise SystemExit(run_rank(Path(sys.argv[2]), sys.argv[3:]))
     raise SystemExit(main())

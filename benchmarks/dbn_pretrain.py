@@ -1,17 +1,17 @@
-"""How long a whole deep belief network takes, and how near that is to the time of its matrix products alone.
+"""Measure the training time of a full deep belief network, and compare it with the time of its matmuls alone.
 
     python benchmarks/dbn_pretrain.py --out results
     python benchmarks/dbn_pretrain.py --dtype bf16-mixed --epochs 5 --parts pretraining
     python benchmarks/dbn_pretrain.py --cores 1x1 2x1 --rounds 5
     python benchmarks/dbn_pretrain.py --short --data digits --layers 64-32-32
 
-pretraining: `anabranch train` as anybody runs it, with all its files, for --epochs a layer. --cores says how the cores
-are used: 1x1 is one process of one thread, 1x2 one process of two threads, 2x1 two MPI workers of one thread each.
-Every round has a run of each, and times the five matrix products of a CD-1 step of every layer on one core. The limit
-of a run is that time divided by its number of cores; its speed-up is over the first of --cores, in the same round.
+pretraining: runs `anabranch train` with all its normal output files, for --epochs per layer. --cores sets the layouts:
+1x1 is one process with one thread, 1x2 is one process with two threads, and 2x1 is two MPI workers with one thread
+each. Each round runs every layout, and times the five matmuls of each layer's CD-1 step on one core. The GEMM limit of
+a run is that time divided by its number of cores. Speed-up is relative to the first layout in the same round.
 
-finetuning: back-propagation through the network with a softmax layer on top, in both precisions on one core, taking
-turns with the loops of its products (one a layer forward, two backward, and one for the lowest layer).
+finetuning: runs backpropagation through the network and a softmax layer on one core, in both precisions. It takes turns
+with loops over the same matmuls (per layer, one forward and two backward; one backward for the first layer).
 """
 
 import argparse
@@ -26,13 +26,13 @@ from typing import Any
 
 from anabranch.training.roofline import back_propagation, contrastive_divergence
 from harness import report
-from harness.contestant import PRECISIONS, Contestant, Entry, compete, contest, own_cores
+from harness.candidate import PRECISIONS, Candidate, Entry, pick_cores, run_rounds, start_candidates
 from harness.data import write_data
 from harness.training import Cores, train
 from harness.worker import Settings
 
 PARTS = ("pretraining", "finetuning")
-WHOLE = "whole network"
+TOTAL = "whole network"
 SHORT = {"epochs": 1, "rounds": 1, "steps": 4, "gemm_seconds": 0.0}
 COLUMNS = {
     "cores": ("cores", ""),
@@ -41,20 +41,20 @@ COLUMNS = {
     "gemm_seconds": ("GEMM alone, one core, seconds", ".2f"),
     "samples_per_second": ("samples/s", ",.0f"),
     "gflop_per_second": ("GFLOP/s", ".1f"),
-    "of_limit": ("of the GEMM of its cores", ".2f"),
+    "of_limit": ("fraction of GEMM limit", ".2f"),
     "speed_up": ("speed-up", ".2f"),
 }
 
 
 @dataclass(frozen=True)
 class Timing:
-    """One task of one run.
+    """Timing of one task in one run.
 
     Attributes:
-        seconds: that it took.
-        gemm_seconds: that its matrix products take one core in the same round.
-        examples: seen by all workers.
-        flop: of its products, in total.
+        seconds: Duration of the task.
+        gemm_seconds: Duration of the task's matmuls on one core, in the same round.
+        examples: Number of examples processed by all workers.
+        flop: Total floating-point operations of the matmuls.
     """
 
     seconds: float
@@ -64,72 +64,73 @@ class Timing:
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run the benchmark; return the exit code."""
     options = _options(arguments)
     content: dict[str, Any] = {"machine": report.machine(), "settings": _settings(options)}
-    texts = [report.machine_line(content["machine"])]
+    texts = [report.format_machine(content["machine"])]
     with tempfile.TemporaryDirectory(prefix="dbn-pretrain-") as scratch:
         if "pretraining" in options.parts:
-            content["pretraining"] = rows = pretraining(options, Path(scratch))
+            content["pretraining"] = rows = time_pretraining(options, Path(scratch))
             texts += [_pretraining_line(options), report.table(rows, COLUMNS)]
         if "finetuning" in options.parts:
-            content["finetuning"] = rows = finetuning(options, Path(scratch))
+            content["finetuning"] = rows = time_finetuning(options, Path(scratch))
             texts += [_finetuning_line(options), report.table(rows, report.RATES), report.notes(rows)]
     report.write(options.out, "dbn_pretrain", content, "\n\n".join(text for text in texts if text))
     return 0
 
 
-def pretraining(options: argparse.Namespace, folder: Path) -> list[dict[str, Any]]:
-    """A row for each way to use the cores and each layer, and for the whole."""
+def time_pretraining(options: argparse.Namespace, folder: Path) -> list[dict[str, Any]]:
+    """Time pretraining, and return rows for each layer and for the full network under each core layout."""
     usable = list(_usable(options.cores))
     rounds: dict[Cores, list[dict[str, Timing]]] = {cores: [] for cores in usable}
     entries = [
         Entry(f"GEMM {pair[0]}-{pair[1]}", "gemm_loop.py", _gemm_settings(options, pair))
         for pair in itertools.pairwise(options.layers)
     ]
-    with contest(entries, own_cores(1), folder) as limits:
-        for limit in limits:
+    with start_candidates(entries, pick_cores(1), folder) as baselines:
+        for limit in baselines:
             limit.warm_up(options.gemm_seconds)
         for number in range(1, options.rounds + 1):
-            for limit in limits:
+            for limit in baselines:
                 limit.round()
             for cores in usable:
                 summary = train(
                     _train_options(options), cores, folder / f"run-{number}-{cores.workers}x{cores.threads}"
                 )
-                rounds[cores].append(timings(summary, limits))
-                seconds = rounds[cores][-1][WHOLE].seconds
+                rounds[cores].append(collect_timings(summary, baselines))
+                seconds = rounds[cores][-1][TOTAL].seconds
                 print(f"round {number} of {options.rounds}, {cores}: {seconds:.2f} s", flush=True)
     return [
-        row(cores, task, [each[task] for each in rounds[cores]], [each[task] for each in rounds[usable[0]]])
+        build_row(cores, task, [each[task] for each in rounds[cores]], [each[task] for each in rounds[usable[0]]])
         for cores in usable
         for task in rounds[cores][0]
     ]
 
 
-def timings(summary: Mapping[str, Any], limits: Sequence[Contestant]) -> dict[str, Timing]:
-    """Of a run's layers, by name, and of all together."""
-    found = {}
-    for task, limit in zip(summary["tasks"], limits, strict=True):
+def collect_timings(summary: Mapping[str, Any], baselines: Sequence[Candidate]) -> dict[str, Timing]:
+    """Return the timing of each layer of a run by task name, plus the total."""
+    by_task = {}
+    for task, limit in zip(summary["tasks"], baselines, strict=True):
         seen = task["examples"]
         visible, hidden = limit.entry.settings.sizes
         flop = contrastive_divergence(visible, hidden, k=1).flop * seen
-        found[task["task"]] = Timing(task["seconds"], seen / limit.rates[-1], seen, flop)
-    parts = list(found.values())
-    whole = Timing(
+        by_task[task["task"]] = Timing(task["seconds"], seen / limit.rates[-1], seen, flop)
+    parts = list(by_task.values())
+    total = Timing(
         sum(part.seconds for part in parts),
         sum(part.gemm_seconds for part in parts),
         sum(part.examples for part in parts),
         sum(part.flop for part in parts),
     )
-    return found | {WHOLE: whole}
+    return by_task | {TOTAL: total}
 
 
-def row(cores: Cores, task: str, rounds: Sequence[Timing], first: Sequence[Timing]) -> dict[str, Any]:
-    """The medians over the rounds; `first` are those that the speed-up is over."""
+def build_row(cores: Cores, task: str, rounds: Sequence[Timing], first: Sequence[Timing]) -> dict[str, Any]:
+    """Return a table row of medians over `rounds`, with the speed-up relative to the timings in `first`."""
     seconds = statistics.median(each.seconds for each in rounds)
     limit = statistics.median(each.gemm_seconds / each.seconds for each in rounds) / cores.count
-    faster = statistics.median(one.seconds / each.seconds for one, each in zip(first, rounds, strict=True))
+    speed_up = statistics.median(
+        reference.seconds / each.seconds for reference, each in zip(first, rounds, strict=True)
+    )
     return {
         "cores": str(cores),
         "workers": cores.workers,
@@ -141,13 +142,13 @@ def row(cores: Cores, task: str, rounds: Sequence[Timing], first: Sequence[Timin
         "samples_per_second": round(rounds[0].examples / seconds, 1),
         "gflop_per_second": round(rounds[0].flop / seconds / 1e9, 2),
         "of_limit": round(limit, 3),
-        "speed_up": round(faster, 3),
+        "speed_up": round(speed_up, 3),
     }
 
 
-def finetuning(options: argparse.Namespace, folder: Path) -> list[dict[str, Any]]:
-    """A row for each precision of the limit, and of ours."""
-    files = write_data(options.data, folder, most=options.steps * options.batch_size, width=options.layers[0])
+def time_finetuning(options: argparse.Namespace, folder: Path) -> list[dict[str, Any]]:
+    """Time fine-tuning, and return one row per precision for the GEMM baseline and for Anabranch."""
+    files = write_data(options.data, folder, max_examples=options.steps * options.batch_size, width=options.layers[0])
     sizes = (*options.layers, files.classes)
     settings = [
         Settings(
@@ -165,11 +166,11 @@ def finetuning(options: argparse.Namespace, folder: Path) -> list[dict[str, Any]
     ]
     entries = [Entry(f"GEMM {each.precision}", "gemm_loop.py", each) for each in settings]
     entries += [Entry(f"Anabranch {each.precision}", "anabranch_task.py", each) for each in settings]
-    with contest(entries, own_cores(1), folder) as contestants:
-        compete(contestants, options.finetuning_rounds, seconds=0.0)
-    limits = dict(zip(PRECISIONS, contestants, strict=False))
+    with start_candidates(entries, pick_cores(1), folder) as candidates:
+        run_rounds(candidates, options.finetuning_rounds, seconds=0.0)
+    baselines = dict(zip(PRECISIONS, candidates, strict=False))
     flop = back_propagation(sizes).flop
-    return [report.rates(c, limits["float32"], limits[c.entry.settings.precision], flop) for c in contestants]
+    return [report.rates(c, baselines["float32"], baselines[c.entry.settings.precision], flop) for c in candidates]
 
 
 def _gemm_settings(options: argparse.Namespace, pair: tuple[int, int]) -> Settings:
@@ -185,7 +186,7 @@ def _gemm_settings(options: argparse.Namespace, pair: tuple[int, int]) -> Settin
 
 def _train_options(options: argparse.Namespace) -> list[str]:
     model = f"dbn:{'-'.join(map(str, options.layers))}"
-    given = {
+    values = {
         "--data": options.data,
         "--model": model,
         "--epochs": options.epochs,
@@ -193,15 +194,15 @@ def _train_options(options: argparse.Namespace) -> list[str]:
         "--dtype": options.dtype,
         "--finetune-epochs": 0,
     }
-    return [str(part) for pair in given.items() for part in pair]
+    return [str(part) for pair in values.items() for part in pair]
 
 
-def _usable(asked: Sequence[str]) -> Iterator[Cores]:
-    """Those for which there are enough cores."""
-    there = report.machine()["cores"]
-    for cores in map(Cores.parse, asked):
-        if cores.count > there:
-            print(f"left out: {cores}: this process may use {there} core(s)", flush=True)
+def _usable(layouts: Sequence[str]) -> Iterator[Cores]:
+    """Yield the requested core layouts that fit on the available cores."""
+    available = report.machine()["cores"]
+    for cores in map(Cores.parse, layouts):
+        if cores.count > available:
+            print(f"Skipping {cores}: only {available} core(s) available.", flush=True)
         else:
             yield cores
 
@@ -212,7 +213,7 @@ def _settings(options: argparse.Namespace) -> dict[str, Any]:
 
 def _pretraining_line(options: argparse.Namespace) -> str:
     return (
-        f"Pretraining of {'-'.join(map(str, options.layers))} on {options.data}, {options.epochs} epoch(s) a layer, "
+        f"Pretraining of {'-'.join(map(str, options.layers))} on {options.data}, {options.epochs} epoch(s) per layer, "
         f"minibatches of {options.batch_size} on each worker, {options.dtype}; median of {options.rounds} round(s)."
     )
 
@@ -220,7 +221,7 @@ def _pretraining_line(options: argparse.Namespace) -> str:
 def _finetuning_line(options: argparse.Namespace) -> str:
     layers = "-".join(map(str, options.layers))
     return (
-        f"Back-propagation through {layers} and a softmax layer, dropout {options.dropout}, "
+        f"Backpropagation through {layers} and a softmax layer, dropout {options.dropout}, "
         f"minibatches of {options.batch_size}, one core; median of {options.finetuning_rounds} rounds of "
         f"{options.steps} steps."
     )
@@ -233,20 +234,22 @@ def _layers(text: str) -> tuple[int, ...]:
 def _options(arguments: Sequence[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     add = parser.add_argument
-    add("--data", default="mnist", help="as for anabranch train (default: mnist)")
-    add("--layers", type=_layers, default=(784, 500, 500, 2000), metavar="SIZES", help="default: 784-500-500-2000")
-    add("--parts", nargs="+", choices=PARTS, default=list(PARTS), help="default: both")
-    add("--batch-size", type=int, default=125, help="examples of a step, on each worker (default: 125)")
-    add("--epochs", type=int, default=2, help="of pretraining, a layer (default: 2)")
-    add("--dtype", choices=("float32", "bf16-mixed"), default="float32", help="of pretraining (default: float32)")
-    add("--cores", nargs="+", default=["1x1", "1x2", "2x1"], metavar="WORKERSxTHREADS", help="default: 1x1 1x2 2x1")
-    add("--rounds", type=int, default=3, help="of pretraining (default: 3)")
-    add("--gemm-seconds", type=float, default=1.0, help="of timing a layer's products in a round (default: 1)")
-    add("--steps", type=int, default=100, help="of fine-tuning in a round (default: 100)")
-    add("--finetuning-rounds", type=int, default=5, help="default: 5")
-    add("--dropout", type=float, default=0.2, help="of fine-tuning (default: 0.2)")
-    add("--out", type=Path, metavar="DIR", help="where dbn_pretrain.json and .md are written")
-    add("--short", action="store_true", help="one round of few steps: does it work?")
+    add("--data", default="mnist", help="Dataset, as for anabranch train. Default: mnist.")
+    add("--layers", type=_layers, default=(784, 500, 500, 2000), metavar="SIZES", help="Default: 784-500-500-2000.")
+    add("--parts", nargs="+", choices=PARTS, default=list(PARTS), help="Stages to benchmark. Default: both.")
+    add("--batch-size", type=int, default=125, help="Examples per step and worker. Default: 125.")
+    add("--epochs", type=int, default=2, help="Pretraining epochs per layer. Default: 2.")
+    add(
+        "--dtype", choices=("float32", "bf16-mixed"), default="float32", help="Pretraining precision. Default: float32."
+    )
+    add("--cores", nargs="+", default=["1x1", "1x2", "2x1"], metavar="WORKERSxTHREADS", help="Default: 1x1 1x2 2x1.")
+    add("--rounds", type=int, default=3, help="Number of pretraining rounds. Default: 3.")
+    add("--gemm-seconds", type=float, default=1.0, help="Seconds to time each layer's matmuls per round. Default: 1.")
+    add("--steps", type=int, default=100, help="Fine-tuning steps per round. Default: 100.")
+    add("--finetuning-rounds", type=int, default=5, help="Number of fine-tuning rounds. Default: 5.")
+    add("--dropout", type=float, default=0.2, help="Fine-tuning dropout probability. Default: 0.2.")
+    add("--out", type=Path, metavar="DIR", help="Directory for dbn_pretrain.json and .md.")
+    add("--short", action="store_true", help="Run a smoke test with one round of a few steps.")
     if parser.parse_args(arguments).short:
         parser.set_defaults(**SHORT)
     return parser.parse_args(arguments)

@@ -1,12 +1,12 @@
-"""How fast our BernoulliRBM is next to scikit-learn's with equal parameters, and what both have learnt then.
+"""Compare the speed and model quality of Anabranch's and scikit-learn's BernoulliRBM with equal parameters.
 
     python benchmarks/estimators.py --out results
     python benchmarks/estimators.py --batch-size 10        # scikit-learn's default
 
-Each contestant is a process of its own on one core; they train a new RBM for an epoch in turn. The speed-up is the
-median of the rounds' own ratios, against scikit-learn on data of the same type (bfloat16 products: on float32 data).
-The pseudo-likelihood is that of the test images, made binary, after `--epochs` epochs: nats an image. scikit-learn
-takes the examples in their order in each epoch; ours does so unshuffled, and else in an order of the epoch's own.
+Each candidate runs in a separate process on one core. They take turns to train a new RBM for one epoch. Speed-up is the
+median of the per-round ratios against scikit-learn on data of the same dtype (float32 for bfloat16 matmuls).
+Pseudo-likelihood is measured on the binarized test images after `--epochs` epochs, in nats per image. scikit-learn
+never shuffles the examples. Anabranch reshuffles them in every epoch, except in the rows marked "unshuffled".
 """
 
 import argparse
@@ -20,43 +20,42 @@ import sklearn
 
 from anabranch import __version__
 from harness import report
-from harness.contestant import Contestant, Entry, compete, contest, own_cores
+from harness.candidate import Candidate, Entry, pick_cores, run_rounds, start_candidates
 from harness.data import Files, write_data
-from harness.quality import judged
+from harness.quality import evaluate_rbm
 from harness.worker import Settings
 
-FIELD = (
+IMPLEMENTATIONS = (
     ("scikit-learn", "sklearn_rbm.py", sklearn.__version__, False, ("float32", "float64")),
     ("Anabranch, unshuffled,", "anabranch_rbm.py", __version__, False, ("float32", "float64")),
     ("Anabranch", "anabranch_rbm.py", __version__, True, ("float32", "float64", "bf16-mixed")),
 )
 SHORT = {"data": "digits", "hidden": 30, "batch_size": 20, "rounds": 3, "epochs": 2}
 COLUMNS: report.Columns = {
-    "name": ("BernoulliRBM of", ""),
+    "name": ("implementation", ""),
     "precision": ("precision", ""),
     "samples_per_second": ("samples/s", ",.0f"),
-    "speed_up": ("times scikit-learn's", ".2f"),
+    "speed_up": ("speed-up over scikit-learn", ".2f"),
     "peak_memory_mb": ("peak memory, MB", ",.0f"),
     "pseudo_likelihood": ("pseudo-likelihood", ".1f"),
 }
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run the benchmark; return the exit code."""
     options = _options(arguments)
     with tempfile.TemporaryDirectory(prefix="estimators-") as scratch:
         folder = Path(scratch)
         files = write_data(options.data, folder)
-        with contest(field(options, files), own_cores(1), folder) as contestants:
-            compete(contestants, options.rounds, seconds=0)
-            rows = results(contestants, files, options.epochs, folder)
+        with start_candidates(build_entries(options, files), pick_cores(1), folder) as candidates:
+            run_rounds(candidates, options.rounds, seconds=0)
+            rows = collect_results(candidates, files, options.epochs, folder)
     content = {"machine": report.machine(), "settings": _settings(options, files), "contestants": rows}
-    report.write(options.out, "estimators", content, _text(content))
+    report.write(options.out, "estimators", content, _format_report(content))
     return 1 if any(row["failure"] for row in rows) else 0
 
 
-def field(options: argparse.Namespace, files: Files) -> list[Entry]:
-    """All contestants."""
+def build_entries(options: argparse.Namespace, files: Files) -> list[Entry]:
+    """Return one entry per implementation and precision."""
 
     def settings(precision: str, shuffle: bool) -> Settings:
         return Settings(
@@ -72,19 +71,19 @@ def field(options: argparse.Namespace, files: Files) -> list[Entry]:
 
     return [
         Entry(f"{name} {precision}", script, settings(precision, shuffle), version=version)
-        for name, script, version, shuffle, precisions in FIELD
+        for name, script, version, shuffle, precisions in IMPLEMENTATIONS
         for precision in precisions
     ]
 
 
-def results(contestants: Sequence[Contestant], files: Files, epochs: int, folder: Path) -> list[dict[str, Any]]:
-    """A row for each contestant."""
-    float32, float64 = contestants[:2]
+def collect_results(candidates: Sequence[Candidate], files: Files, epochs: int, folder: Path) -> list[dict[str, Any]]:
+    """Return one result row per candidate."""
+    float32, float64 = candidates[:2]
     rows = []
-    for contestant in contestants:
-        rival = float64 if contestant.entry.settings.precision == "float64" else float32
-        row = report.speed(contestant) | {"speed_up": report.median_ratio(contestant.rates, rival.rates)}
-        rows.append(row | judged(contestant, files.test, epochs, folder / "parameters.npz"))
+    for candidate in candidates:
+        baseline = float64 if candidate.entry.settings.precision == "float64" else float32
+        row = report.speed(candidate) | {"speed_up": report.median_ratio(candidate.rates, baseline.rates)}
+        rows.append(row | evaluate_rbm(candidate, files.test, epochs, folder / "parameters.npz"))
     return rows
 
 
@@ -93,29 +92,29 @@ def _settings(options: argparse.Namespace, files: Files) -> dict[str, Any]:
     return {name: getattr(options, name) for name in names} | {"visible": files.width, "examples": files.examples}
 
 
-def _text(content: dict[str, Any]) -> str:
+def _format_report(content: dict[str, Any]) -> str:
     s, rows = content["settings"], content["contestants"]
-    what = (
+    description = (
         f"BernoulliRBM, {s['visible']}-{s['hidden']}, {s['data']} ({s['examples']:,} examples), batch_size "
         f"{s['batch_size']}, learning_rate {s['learning_rate']}, one core each, in turn; median of {s['rounds']} "
-        f"rounds of an epoch; pseudo-likelihood of the test images after {s['epochs']}. "
+        f"one-epoch rounds; pseudo-likelihood of the test images after {s['epochs']} epoch(s). "
         f"scikit-learn {sklearn.__version__}."
     )
-    parts = [report.machine_line(content["machine"]), what, report.table(rows, COLUMNS), report.notes(rows)]
+    parts = [report.format_machine(content["machine"]), description, report.table(rows, COLUMNS), report.notes(rows)]
     return "\n\n".join(part for part in parts if part)
 
 
 def _options(arguments: Sequence[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     add = parser.add_argument
-    add("--data", default="mnist", help="as for anabranch train (default: mnist)")
-    add("--hidden", type=int, default=256, help="n_components (default: 256, scikit-learn's own)")
-    add("--batch-size", type=int, default=100, help="batch_size (default: 100)")
-    add("--learning-rate", type=float, default=0.05, help="learning_rate (default: 0.05)")
-    add("--rounds", type=int, default=5, help="rounds that count (default: 5)")
-    add("--epochs", type=int, default=5, help="of the RBMs that are judged (default: 5)")
-    add("--out", type=Path, metavar="DIR", help="where estimators.json and .md are written")
-    add("--short", action="store_true", help="digits, a small RBM: does it work?")
+    add("--data", default="mnist", help="Dataset, as for anabranch train. Default: mnist.")
+    add("--hidden", type=int, default=256, help="n_components. Default: 256, as in scikit-learn.")
+    add("--batch-size", type=int, default=100, help="Examples per step. Default: 100.")
+    add("--learning-rate", type=float, default=0.05, help="Learning rate. Default: 0.05.")
+    add("--rounds", type=int, default=5, help="Number of timed rounds. Default: 5.")
+    add("--epochs", type=int, default=5, help="Training epochs before evaluation. Default: 5.")
+    add("--out", type=Path, metavar="DIR", help="Directory for estimators.json and .md.")
+    add("--short", action="store_true", help="Run a smoke test with a small RBM on digits.")
     if parser.parse_args(arguments).short:
         parser.set_defaults(**SHORT)
     return parser.parse_args(arguments)

@@ -1,9 +1,9 @@
-"""What are likelihoods by AIS worth, what do strategies do to them, and how well do RBMs fill in gaps?
+"""Check AIS likelihood estimates, compare likelihoods across strategies, and evaluate RBM imputation.
 
-python benchmarks/likelihood.py coverage      AIS against the exact sum, on 100 trained machines
-python benchmarks/likelihood.py strategies    784-16 on MNIST: one process, and 4 workers of each strategy
-python benchmarks/likelihood.py gaps          a fifth of the test cells hidden, beside scikit-learn's imputers
-python benchmarks/likelihood.py rbms          that package (pip install rbms) for --seconds, 784-500 on MNIST
+python benchmarks/likelihood.py coverage      # AIS against the exact partition function of 100 trained RBMs
+python benchmarks/likelihood.py strategies    # 784-16 on MNIST: one process, and 4 workers per strategy
+python benchmarks/likelihood.py imputation    # 20% of the test values missing, against scikit-learn's imputers
+python benchmarks/likelihood.py rbms          # 784-500 on MNIST with the rbms package (pip install rbms)
 """
 
 import argparse
@@ -30,14 +30,14 @@ RECIPE = {"persistent": True, "centred": True, "bias_start": "data", "finetune_e
 
 
 def coverage(_):
-    x, found = (load_digits().data > 8).astype(np.float32), Counter()
+    x, counts = (load_digits().data > 8).astype(np.float32), Counter()
     for seed in range(100):
         trained = anabranch.BernoulliRBM(16, n_iter=20, algorithm=("pcd", "cd")[seed % 2], random_state=seed).fit(x)
         rbm = RBM.of(*map(torch.tensor, (trained.components_, trained.intercept_visible_, trained.intercept_hidden_)))
         sampled = anabranch.log_partition(rbm, torch.tensor(x), steps=2000, seed=seed, most_exact=0)
         covered = sampled.interval[0] <= trained.log_partition().value <= sampled.interval[1]
-        found["covered" if covered else "not covered", sampled.doubt or "the sides meet"] += 1
-    print(found)
+        counts["covered" if covered else "not covered", sampled.doubt or "bounds agree"] += 1
+    print(counts)
 
 
 def strategies(_):
@@ -52,61 +52,68 @@ def strategies(_):
             print(f"{name}: {error}")
 
 
-def answers():
-    """Made up: 2,000 people answer 24 questions, by four hidden opinions."""
-    chance = np.random.default_rng(0)
-    return (chance.normal(size=(2000, 4)) @ chance.normal(0, 1.5, (4, 24)) > chance.logistic(size=(2000, 24))) * 1.0
+def make_survey():
+    """Generate synthetic yes/no answers of 2,000 people to 24 questions, from four latent factors."""
+    rng = np.random.default_rng(0)
+    return (rng.normal(size=(2000, 4)) @ rng.normal(0, 1.5, (4, 24)) > rng.logistic(size=(2000, 24))) * 1.0
 
 
-def gaps(_):
+def imputation(_):
     wine = load_wine().data
     tables = {
         "digits": (load_digits().data / 16, {"units": "learnt-gaussian", "epochs": 300}),
         "wine": ((wine - wine.mean(0)) / wine.std(0), {"units": "learnt-gaussian", "epochs": 1000}),
-        "yes and no": (answers(), {"epochs": 100}),
+        "yes and no": (make_survey(), {"epochs": 100}),
     }
     for name, (table, options) in tables.items():
         known, truth = train_test_split(table, random_state=0)
         hidden = np.random.default_rng(0).random(truth.shape) < 0.2
-        asked = np.where(hidden, np.nan, truth)
+        incomplete = np.where(hidden, np.nan, truth)
         trained = anabranch.fit(
             f"dbn:{table.shape[1]}-100", (known, None), test=(known, None), schedule="linear", **RECIPE | options
         )
-        filled = {"RBM": trained.density.impute(asked)}
+        filled = {"RBM": trained.density.impute(incomplete)}
         filled |= {
-            kind.__name__: kind().fit(known).transform(asked) for kind in (IterativeImputer, KNNImputer, SimpleImputer)
+            kind.__name__: kind().fit(known).transform(incomplete)
+            for kind in (IterativeImputer, KNNImputer, SimpleImputer)
         }
-        print(name, {who: f"{np.sqrt(np.mean((x - truth)[hidden] ** 2)):.3f}" for who, x in filled.items()}, flush=True)
+        print(
+            name,
+            {method: f"{np.sqrt(np.mean((x - truth)[hidden] ** 2)):.3f}" for method, x in filled.items()},
+            flush=True,
+        )
 
 
 @torch.no_grad()
 def rbms(options):
-    """By its own step, which normalises the gradient; its trainer has a constant rate."""
+    """Train with the update step of the rbms package, which normalizes the gradient, at a constant learning rate."""
     from rbms.bernoulli_bernoulli.classes import BBRBM
     from rbms.training.pcd import fit_batch_pcd
 
     data = anabranch.load("mnist", binarise="sampled")
     x = data.train.features.float()
-    for batch, steps, rate in ((2000, 100, 0.01), (100, 1, 0.01), (100, 1, 0.1)):  # its defaults first
+    for batch, steps, rate in ((2000, 100, 0.01), (100, 1, 0.01), (100, 1, 0.1)):  # package defaults first
         torch.manual_seed(0)
         model = BBRBM.init_parameters(500, SimpleNamespace(data=x), "cpu", torch.float32)
         for p in model.parameters():
             p.grad = torch.zeros_like(p)
         chains, optimizer = model.init_chains(batch), torch.optim.SGD(model.parameters(), rate, maximize=True)
-        until, updates = time.monotonic() + options.seconds, 0
-        while time.monotonic() < until:
+        deadline, updates = time.monotonic() + options.seconds, 0
+        while time.monotonic() < deadline:
             chains, _ = fit_batch_pcd((x[torch.randint(len(x), [batch])], torch.ones(batch)), chains, model, steps, 1.0)
             optimizer.step()
             updates += 1
         rbm = RBM.of(model.weight_matrix.T.contiguous(), model.vbias, model.hbias)
-        found = likelihood(DBN.of([rbm]), {"test": data.test})
+        result = likelihood(DBN.of([rbm]), {"test": data.test})
         print(
-            f"batch {batch}, {steps} Gibbs steps, rate {rate}: {updates} updates,", *likelihood_lines(found), flush=True
+            f"batch {batch}, {steps} Gibbs steps, rate {rate}: {updates} updates,",
+            *likelihood_lines(result),
+            flush=True,
         )
 
 
 if __name__ == "__main__":
-    parts = {part.__name__: part for part in (coverage, strategies, gaps, rbms)}
+    parts = {part.__name__: part for part in (coverage, strategies, imputation, rbms)}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("part", choices=parts)
     parser.add_argument("--seconds", type=float, default=120)

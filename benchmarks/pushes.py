@@ -1,14 +1,14 @@
-"""How many bytes is a push to a parameter server, as gradients and as vectors, and how long does it take?
+"""Measure the size and duration of a push to a parameter server, as gradients and as sufficient factors.
 
     python benchmarks/pushes.py                  # two ranks on this machine
-    python benchmarks/pushes.py --rig FOLDER     # two hosts with a wire between them, as root
+    python benchmarks/pushes.py --rig FOLDER     # two hosts with a rate-limited link, as root
 
-One worker computes the gradient of a fully connected network on random pictures and pushes it to one server, which
-applies it; a push ends when the server answers a question that was asked thereafter. Bytes are those that the client
-has counted, beside the formula: 4 P for gradients; for vectors 4 k (M + N) of every layer, and 4 for each bias. The
-ways take turns, and each has the median of its rounds.
+One worker computes the gradient of a fully connected network on random images and pushes it to one server, which
+applies it. A push ends when the server replies to a subsequent request. The bytes counted by the client are compared
+with the formula: 4 P for gradients, and for sufficient factors 4 k (M + N) per layer plus 4 per bias. The two formats
+take turns, and each reports the median over its rounds.
 
-Ends with exit code 0, or 1 if a push has other bytes than the formula.
+The exit code is 1 if the size of a push differs from the formula, and 0 otherwise.
 """
 
 import argparse
@@ -38,30 +38,30 @@ from anabranch.strategies.parameter_server.update import Descend, ShardStore
 from anabranch.strategies.parameter_server.vectors import Push
 from anabranch.types import Batch
 from anabranch.utils.launch import find_mpirun, mpirun_command
+from anabranch.utils.option_names import to_standard_value
 from harness import report
 from harness.rig import AS_ROOT, Rig
 
 AS_RANK = "--as-rank"
-WAYS: tuple[Push, ...] = ("gradients", "vectors")
+PUSH_FORMATS: tuple[Push, ...] = ("gradients", "vectors")
 COLUMNS = {
     "batch": ("examples", ",d"),
-    "push": ("pushed", ""),
-    "formula": ("bytes, by formula", ",d"),
-    "bytes": ("counted", ",d"),
+    "push": ("format", ""),
+    "formula": ("expected bytes", ",d"),
+    "bytes": ("counted bytes", ",d"),
     "ms": ("ms", ".1f"),
 }
 
 
 def main() -> int:
-    """Run the benchmark; return the exit code."""
     if AS_RANK in sys.argv:
-        as_rank(Path(sys.argv[-1]), *(list(map(int, text.split(","))) for text in sys.argv[-3:-1]))
+        run_rank(Path(sys.argv[-1]), *(list(map(int, text.split(","))) for text in sys.argv[-3:-1]))
         return 0
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--sizes", default="784,500,500,2000,10", help="units of the network's layers")
-    parser.add_argument("--batches", default="10,100,1000", help="examples of a push")
-    parser.add_argument("--rig", type=Path, help="folder with rig.sh and rigrun.sh")
-    parser.add_argument("--mbit", type=int, default=1000, help="per second, of each wire of the rig (default: 1000)")
+    parser.add_argument("--sizes", default="784,500,500,2000,10", help="Layer sizes.")
+    parser.add_argument("--batches", default="10,100,1000", help="Comma-separated numbers of examples per push.")
+    parser.add_argument("--rig", type=Path, help="Directory with rig.sh and rigrun.sh.")
+    parser.add_argument("--mbit", type=int, default=1000, help="Link speed of the rig in Mbit/s. Default: 1000.")
     options = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="pushes-") as private:
         program = [sys.executable, "-m", "mpi4py", __file__, AS_RANK, options.sizes, options.batches]
@@ -71,29 +71,29 @@ def main() -> int:
                 rows = run([*rig.mpirun, *program], rig.environment, Path(private))
         else:
             rows = run([*mpirun_command(find_mpirun(), 2, private), *program], os.environ | AS_ROOT, Path(private))
-    print(f"{report.machine_line(report.machine())}\n\n{report.table(rows, COLUMNS)}")
+    print(f"{report.format_machine(report.machine())}\n\n{report.table(rows, COLUMNS)}")
     return int(any(row["bytes"] != row["formula"] for row in rows))
 
 
 def run(command: Sequence[str], environment: dict[str, str], folder: Path) -> list[dict[str, object]]:
-    """What two ranks of this script find."""
-    found = folder / "found.json"
-    subprocess.run([*command, str(found)], check=True, timeout=600, env=environment)
-    rows: list[dict[str, object]] = json.loads(found.read_text(encoding="utf-8"))
+    """Launch two ranks of this script and return their result rows."""
+    result_file = folder / "found.json"
+    subprocess.run([*command, str(result_file)], check=True, timeout=600, env=environment)
+    rows: list[dict[str, object]] = json.loads(result_file.read_text(encoding="utf-8"))
     return rows
 
 
-def formula(push: Push, sizes: Sequence[int], batch: int) -> int:
-    """Bytes of a push."""
+def expected_bytes(push: Push, sizes: Sequence[int], batch: int) -> int:
+    """Return the expected size of one push in bytes."""
     biases = sum(sizes[1:])
     if push == "gradients":
-        return 4 * (biases + sum(one * other for one, other in pairwise(sizes)))
-    return 4 * (biases + batch * sum(one + other for one, other in pairwise(sizes)))
+        return 4 * (biases + sum(fan_in * fan_out for fan_in, fan_out in pairwise(sizes)))
+    return 4 * (biases + batch * sum(fan_in + fan_out for fan_in, fan_out in pairwise(sizes)))
 
 
-def as_rank(found: Path, sizes: list[int], batches: list[int], rounds: int = 15) -> None:
-    """Serve, or push and time it."""
-    from anabranch.comm.mpi import MpiCommunicator  # starts MPI: only where it is wanted
+def run_rank(result_file: Path, sizes: list[int], batches: list[int], rounds: int = 15) -> None:
+    """Run the server on rank 0, and time the pushes on rank 1."""
+    from anabranch.comm.mpi import MpiCommunicator  # Imported late because it initializes MPI.
 
     torch.set_num_threads(1)
     comm, objective = MpiCommunicator.world(), back_propagation(mlp(sizes))
@@ -102,8 +102,8 @@ def as_rank(found: Path, sizes: list[int], batches: list[int], rounds: int = 15)
     for batch in batches:
         examples = Batch(torch.rand(batch, sizes[0]), torch.randint(sizes[-1], (batch,)))
         _, gradient, factors = objective.gradient_and_factors(examples)
-        taken: dict[Push, list[float]] = {push: [] for push in WAYS}
-        for push in WAYS * rounds:
+        durations: dict[Push, list[float]] = {push: [] for push in PUSH_FORMATS}
+        for push in PUSH_FORMATS * rounds:
             if comm.rank == 0:
                 store = ShardStore(shards.of(0), w, Descend(Rule("sgd", 0.1)), lambda d, part: d.rule.build(part))
                 server = ShardServer(comm, shards, store, {1: Worker(0)}, 1, TaskTracker(), lambda _: None, print)
@@ -112,18 +112,22 @@ def as_rank(found: Path, sizes: list[int], batches: list[int], rounds: int = 15)
                 server.dismiss(Final(stop=0, epochs=0), [])
                 continue
             client = Client(comm, shards, encoder=Encoder(push=push))
-            client.roster(1)  # the server is there
+            client.roster(1)  # Wait until the server is ready.
             began = time.perf_counter()
             client.start_push(gradient, [0], PushInfo(batch), factors).wait()
             client.roster(1)
-            taken[push].append(time.perf_counter() - began)
+            durations[push].append(time.perf_counter() - began)
             client.farewell(WorkerTotals(), torch.empty_like(w))
-            if len(taken[push]) == rounds:
-                ms = 1e3 * statistics.median(taken[push])
-                told = {"batch": batch, "push": push, "formula": formula(push, sizes, batch)}
-                rows.append(told | {"bytes": client.pushed_bytes, "ms": ms})
+            if len(durations[push]) == rounds:
+                ms = 1e3 * statistics.median(durations[push])
+                row = {
+                    "batch": batch,
+                    "push": to_standard_value("push", push),
+                    "formula": expected_bytes(push, sizes, batch),
+                }
+                rows.append(row | {"bytes": client.pushed_bytes, "ms": ms})
     if comm.rank == 1:
-        found.write_text(json.dumps(rows), encoding="utf-8")
+        result_file.write_text(json.dumps(rows), encoding="utf-8")
 
 
 if __name__ == "__main__":

@@ -1,12 +1,13 @@
-"""What the default options reach on small tables, next to scikit-learn's MLPClassifier with its own.
+"""Compare the test error of the default options on small tabular datasets with scikit-learn's MLPClassifier.
 
     python benchmarks/small_tables.py --out results
-    python benchmarks/small_tables.py --data wine,iris --splits 5 --entrants fit-dbn,fit-mlp
-    python benchmarks/small_tables.py --data wine,iris,breast-cancer,digits --splits 10 --entrants deep
+    python benchmarks/small_tables.py --data wine,iris --splits 5 --candidates fit-dbn,fit-mlp
+    python benchmarks/small_tables.py --data wine,iris,breast-cancer,digits --splits 10 --candidates deep
 
-Means of the test error over random splits, a fifth of each class held out; every entrant meets the same splits. Ours
-get columns in [0, 1], by the least and the greatest value of the training part (digits: divided by 16), unless a row
-says otherwise; scikit-learn's get mean 0 and variance 1. A training that diverges has everything wrong. One thread.
+The table shows the mean test error over random stratified 80/20 splits, which are the same for all candidates. Unless a
+row says otherwise, Anabranch gets features scaled to [0, 1] by the training set's minimum and maximum (digits are
+divided by 16). scikit-learn gets standardized features. A run that diverges counts as 100% error. All runs use one
+thread.
 """
 
 import argparse
@@ -38,16 +39,16 @@ Table = Callable[[], tuple[Array, Array]]
 
 @dataclass(frozen=True)
 class Split:
-    """A training and a test part, with columns in [0, 1] and with columns of mean 0 and variance 1."""
+    """Training and test set, with features both scaled to [0, 1] and standardized."""
 
-    ranged: tuple[Array, Array]
+    min_max: tuple[Array, Array]
     standard: tuple[Array, Array]
     labels: tuple[Array, Array]
     seed: int
 
 
-def made(rows: int, columns: int, classes: int, weights: list[float] | None = None) -> tuple[Array, Array]:
-    """A table by scikit-learn's `make_classification`."""
+def make_synthetic(rows: int, columns: int, classes: int, weights: list[float] | None = None) -> tuple[Array, Array]:
+    """Generate a dataset with scikit-learn's `make_classification`."""
     x, y = datasets.make_classification(
         rows,
         columns,
@@ -60,8 +61,8 @@ def made(rows: int, columns: int, classes: int, weights: list[float] | None = No
     return x, y
 
 
-def digits(rows: int) -> tuple[Array, Array]:
-    """So many of scikit-learn's digits."""
+def sample_digits(rows: int) -> tuple[Array, Array]:
+    """Return a random subset of `rows` examples from scikit-learn's digits."""
     x, y = datasets.load_digits(return_X_y=True)
     chosen = np.random.default_rng(0).permutation(len(x))[:rows]
     return x[chosen], y[chosen]
@@ -71,82 +72,90 @@ TABLES: dict[str, Table] = {
     "wine": partial(datasets.load_wine, return_X_y=True),
     "iris": partial(datasets.load_iris, return_X_y=True),
     "breast-cancer": partial(datasets.load_breast_cancer, return_X_y=True),
-    "digits": partial(digits, 1797),
-    "digits-200": partial(digits, 200),
-    "digits-500": partial(digits, 500),
-    "made-200": partial(made, 200, 20, 2),
-    "made-500-uneven": partial(made, 500, 20, 2, [0.9, 0.1]),
-    "made-1000": partial(made, 1000, 40, 3),
-    "made-2000": partial(made, 2000, 20, 2),
+    "digits": partial(sample_digits, 1797),
+    "digits-200": partial(sample_digits, 200),
+    "digits-500": partial(sample_digits, 500),
+    "made-200": partial(make_synthetic, 200, 20, 2),
+    "made-500-uneven": partial(make_synthetic, 500, 20, 2, [0.9, 0.1]),
+    "made-1000": partial(make_synthetic, 1000, 40, 3),
+    "made-2000": partial(make_synthetic, 2000, 20, 2),
 }
 
 
-def fitted(model: str, split: Split) -> float:
-    """By `anabranch.fit`, which trains as `anabranch train` does."""
-    (x, x_test), (y, y_test) = split.ranged, split.labels
+def evaluate_fit(model: str, split: Split) -> float:
+    """Return the test error of `anabranch.fit`, which trains like `anabranch train`."""
+    (x, x_test), (y, y_test) = split.min_max, split.labels
     trained = anabranch.fit(
         model, (x, y), test=(x_test, y_test), scale="none", seed=split.seed, threads=1, progress=False
     )
-    assert trained.test_error is not None  # there are labels
+    assert trained.test_error is not None  # The test set has labels.
     return trained.test_error
 
 
-def estimated(make: Callable[..., Any], split: Split, *, standard: bool = False) -> float:
-    """By an estimator."""
-    (x, x_test), (y, y_test) = split.standard if standard else split.ranged, split.labels
+def evaluate_estimator(make: Callable[..., Any], split: Split, *, standard: bool = False) -> float:
+    """Return the test error of the estimator that `make` builds."""
+    (x, x_test), (y, y_test) = split.standard if standard else split.min_max, split.labels
     return 1 - float(make(random_state=split.seed).fit(x, y).score(x_test, y_test))
 
 
 SKLEARN = "scikit-learn"
-ENTRANTS: dict[str, tuple[str, Callable[[Split], float]]] = {
-    SKLEARN: ("scikit-learn's MLPClassifier()", partial(estimated, neural_network.MLPClassifier, standard=True)),
-    "fit-dbn": ("train --model dbn", partial(fitted, "dbn")),
-    "fit-mlp": ("train --model mlp", partial(fitted, "mlp")),
-    "mlp": ("MLPClassifier()", partial(estimated, anabranch.MLPClassifier)),
-    "mlp-standard": (
-        "MLPClassifier(), variance 1",
-        partial(estimated, anabranch.MLPClassifier, standard=True),
+CANDIDATES: dict[str, tuple[str, Callable[[Split], float]]] = {
+    SKLEARN: (
+        "scikit-learn's MLPClassifier()",
+        partial(evaluate_estimator, neural_network.MLPClassifier, standard=True),
     ),
-    "dbn": ("DBNClassifier()", partial(estimated, anabranch.DBNClassifier)),
+    "fit-dbn": ("train --model dbn", partial(evaluate_fit, "dbn")),
+    "fit-mlp": ("train --model mlp", partial(evaluate_fit, "mlp")),
+    "mlp": ("MLPClassifier()", partial(evaluate_estimator, anabranch.MLPClassifier)),
+    "mlp-standard": (
+        "MLPClassifier(), standardized",
+        partial(evaluate_estimator, anabranch.MLPClassifier, standard=True),
+    ),
+    "dbn": ("DBNClassifier()", partial(evaluate_estimator, anabranch.DBNClassifier)),
 }
-USUAL = list(ENTRANTS)
-for layers, pictured in ((100, 100), "conv16@3-max2-100"), ((100, 100, 100), "conv16@3-max2-conv32@3-100"):
-    much = len(layers)
-    ENTRANTS |= {
-        f"sklearn-{much}": (
-            f"scikit-learn, {much} hidden layers",
-            partial(estimated, partial(neural_network.MLPClassifier, layers), standard=True),
+DEFAULT_CANDIDATES = list(CANDIDATES)
+for layers, cnn_layers in ((100, 100), "conv16@3-max2-100"), ((100, 100, 100), "conv16@3-max2-conv32@3-100"):
+    depth = len(layers)
+    CANDIDATES |= {
+        f"sklearn-{depth}": (
+            f"scikit-learn, {depth} hidden layers",
+            partial(evaluate_estimator, partial(neural_network.MLPClassifier, layers), standard=True),
         ),
-        f"mlp-{much}": (
-            f"MLPClassifier, {much}, variance 1",
-            partial(estimated, partial(anabranch.MLPClassifier, layers), standard=True),
+        f"mlp-{depth}": (
+            f"MLPClassifier, {depth}, standardized",
+            partial(evaluate_estimator, partial(anabranch.MLPClassifier, layers), standard=True),
         ),
-        f"dbn-{much}": (f"DBNClassifier, {much}", partial(estimated, partial(anabranch.DBNClassifier, layers))),
-        f"cnn-{much}": (f"CNNClassifier, {much}", partial(estimated, partial(anabranch.CNNClassifier, pictured))),
+        f"dbn-{depth}": (
+            f"DBNClassifier, {depth}",
+            partial(evaluate_estimator, partial(anabranch.DBNClassifier, layers)),
+        ),
+        f"cnn-{depth}": (
+            f"CNNClassifier, {depth}",
+            partial(evaluate_estimator, partial(anabranch.CNNClassifier, cnn_layers)),
+        ),
     }
-DEEP = [name for name in ENTRANTS if name not in USUAL]
+DEEP = [name for name in CANDIDATES if name not in DEFAULT_CANDIDATES]
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run the benchmark; return the exit code."""
     options = _options(arguments)
     torch.set_num_threads(1)
-    warnings.simplefilter("ignore")  # scikit-learn's says that 200 epochs were not enough
-    rows = {name: {"name": ENTRANTS[name][0]} for name in options.entrants}
-    errors: dict[str, dict[str, list[float]]] = {name: {} for name in options.entrants}
+    warnings.simplefilter("ignore")  # scikit-learn warns that it has not converged after 200 epochs.
+    rows = {name: {"name": CANDIDATES[name][0]} for name in options.candidates}
+    errors: dict[str, dict[str, list[float]]] = {name: {} for name in options.candidates}
     with threadpool_limits(1):
         for data in options.data:
             splits = [_split(data, seed) for seed in range(options.splits)]
-            for name in options.entrants:
+            for name in options.candidates:
                 if name.startswith("cnn") and not data.startswith("digits"):
-                    continue  # a table has no pictures
-                found = errors[name][data] = [_error(ENTRANTS[name][1], split) for split in splits]
-                rows[name][data] = f"{100 * statistics.mean(found):.1f}"
-                print(f"{data}, {ENTRANTS[name][0]}: {rows[name][data]} %", file=sys.stderr, flush=True)
+                    continue  # CNNs need images.
+                split_errors = errors[name][data] = [_error(CANDIDATES[name][1], split) for split in splits]
+                rows[name][data] = f"{100 * statistics.mean(split_errors):.1f}"
+                print(f"{data}, {CANDIDATES[name][0]}: {rows[name][data]}%", file=sys.stderr, flush=True)
     columns: report.Columns = {"name": ("test error, %", "")} | {data: (data, "") for data in options.data}
     machine = report.machine()
-    what = f"Means over {options.splits} splits, one thread; scikit-learn {sklearn.__version__}."
-    text = "\n\n".join([report.machine_line(machine), what, report.table(list(rows.values()), columns)])
+    description = f"Means over {options.splits} splits, one thread; scikit-learn {sklearn.__version__}."
+    text = "\n\n".join([report.format_machine(machine), description, report.table(list(rows.values()), columns)])
     report.write(options.out, "small_tables", {"machine": machine, "errors": errors}, text)
     return 0
 
@@ -155,13 +164,13 @@ def _split(data: str, seed: int) -> Split:
     x, y = TABLES[data]()
     x, x_test, y, y_test = train_test_split(x, y, test_size=0.2, stratify=y, random_state=seed)
     scaler, standard = MinMaxScaler().fit(x), StandardScaler().fit(x)
-    ranged = (x / 16, x_test / 16) if data.startswith("digits") else (scaler.transform(x), scaler.transform(x_test))
-    return Split(ranged, (standard.transform(x), standard.transform(x_test)), (y, y_test), seed)
+    min_max = (x / 16, x_test / 16) if data.startswith("digits") else (scaler.transform(x), scaler.transform(x_test))
+    return Split(min_max, (standard.transform(x), standard.transform(x_test)), (y, y_test), seed)
 
 
-def _error(entrant: Callable[[Split], float], split: Split) -> float:
+def _error(candidate: Callable[[Split], float], split: Split) -> float:
     try:
-        return entrant(split)
+        return candidate(split)
     except (DivergedError, ValueError) as error:
         if "diverged" not in str(error) and not isinstance(error, DivergedError):
             raise
@@ -171,18 +180,29 @@ def _error(entrant: Callable[[Split], float], split: Split) -> float:
 def _options(arguments: Sequence[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     add = parser.add_argument
-    add("--data", type=partial(_names, TABLES), default=list(TABLES), help=f"of {', '.join(TABLES)} (default: all)")
-    known = f"of {', '.join(ENTRANTS)}; or deep, for those of two and three hidden layers (default: all others)"
-    add("--entrants", type=lambda text: DEEP if text == "deep" else _names(ENTRANTS, text), default=USUAL, help=known)
-    add("--splits", type=int, default=20, help="of each table (default: 20)")
-    add("--out", type=Path, metavar="DIR", help="where small_tables.json and .md are written")
+    add(
+        "--data",
+        type=partial(_parse_names, TABLES),
+        default=list(TABLES),
+        help=f"Any of {', '.join(TABLES)}. Default: all.",
+    )
+    choices = f"Any of {', '.join(CANDIDATES)}, or deep for two and three hidden layers. Default: all except deep."
+    add(
+        "--candidates",
+        "--entrants",
+        type=lambda text: DEEP if text == "deep" else _parse_names(CANDIDATES, text),
+        default=DEFAULT_CANDIDATES,
+        help=choices,
+    )
+    add("--splits", type=int, default=20, help="Number of splits per dataset. Default: 20.")
+    add("--out", type=Path, metavar="DIR", help="Directory for small_tables.json and .md.")
     return parser.parse_args(arguments)
 
 
-def _names(known: dict[str, Any], text: str) -> list[str]:
+def _parse_names(known: dict[str, Any], text: str) -> list[str]:
     names = text.split(",")
     if unknown := [name for name in names if name not in known]:
-        raise argparse.ArgumentTypeError(f"{', '.join(unknown)}: choose of {', '.join(known)}")
+        raise argparse.ArgumentTypeError(f"Unknown name {', '.join(unknown)}. Choose from {', '.join(known)}.")
     return names
 
 

@@ -1,9 +1,9 @@
-"""Bytes and seconds of a small transformer on two real hosts with a slow wire between them. As root.
+"""Measure traffic and time of a small transformer on two hosts connected by a slow link. Requires root.
 
     python benchmarks/two_sites.py --rig FOLDER --mbit 100
 
-The hosts are network namespaces (`harness/rig.py`). Bytes are those that left the first host's interface, with TCP's
-own. The first epoch does not count.
+The hosts are network namespaces (see `harness/rig.py`). Bytes are counted at the first host's interface and include TCP
+overhead. The first epoch is a warm-up.
 """
 
 import argparse
@@ -32,12 +32,12 @@ METHODS = {
 
 
 def main() -> int:
-    """Make the hosts, and start this script on each; return the exit code."""
+    """Create the hosts, start this script on each, and return the exit code."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--rig", type=Path, required=True, help="folder with rig.sh and rigrun.sh")
+    parser.add_argument("--rig", type=Path, required=True, help="Directory with rig.sh and rigrun.sh.")
     parser.add_argument("--mbit", type=int, default=100)
     options = parser.parse_args()
-    print(f"| {(EPOCHS - 1) * STEPS} steps | seconds | MB sent | bits a byte |\n|---|---:|---:|---:|", flush=True)
+    print(f"| {(EPOCHS - 1) * STEPS} steps | seconds | MB sent | bits per byte |\n|---|---:|---:|---:|", flush=True)
     with tempfile.TemporaryDirectory() as private, (rig := Rig(options.rig, options.mbit, Path(private))).up():
         return subprocess.run([*rig.mpirun, sys.executable, __file__], env=rig.environment, check=False).returncode
 
@@ -55,14 +55,14 @@ def train(name: str, options: dict) -> None:
         batch_size=BATCH,
         threads=1,
         progress=False,
-        on_epoch=lambda _: marks.append((time.monotonic(), sent())),
+        on_epoch=lambda _: marks.append((time.monotonic(), read_bytes_sent())),
     )
     if marks:
         seconds, size = (last - first for first, last in zip(marks[0], marks[-1], strict=True))
         print(f"| `{name}` | {seconds:.1f} | {size / 1e6:.1f} | {trained.test_loss / math.log(2):.2f} |", flush=True)
 
 
-def sent() -> int:
+def read_bytes_sent() -> int:
     interfaces = (line.split(":") for line in Path("/proc/self/net/dev").read_text().splitlines()[2:])
     return sum(int(counts.split()[8]) for name, counts in interfaces if name.strip() != "lo")
 

@@ -1,1 +1,1 @@
-"""What the benchmarks share: contestants in processes of their own that take turns, their limit, and the report."""
+"""Shared benchmark code: candidate processes that take turns, datasets, launchers and reports."""

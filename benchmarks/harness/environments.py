@@ -1,4 +1,4 @@
-"""The peers, pinned, each in a virtual environment of its own with the NumPy and the torch of constraints.txt."""
+"""Virtual environments for the pinned third-party packages (peers), with NumPy and torch from constraints.txt."""
 
 import shutil
 import subprocess
@@ -6,25 +6,25 @@ import sys
 from dataclasses import dataclass
 from pathlib import Path
 
-from harness.contestant import ROOT
+from harness.candidate import ROOT
 
 CONSTRAINTS = ROOT.parent / "constraints.txt"
 CACHE = Path.home() / ".cache" / "anabranch-benchmarks"
 TORCH = "torch==2.13.0"
-DONE = "installed"  # a file in a finished environment
+DONE = "installed"  # marker file of a complete environment
 
 
 @dataclass(frozen=True)
 class Peer:
-    """Another implementation.
+    """Third-party RBM implementation.
 
     Attributes:
-        name: in the tables.
-        script: in `contestants/`.
-        package: on PyPI.
-        versions: in the order in which they are tried: an older one serves where Python is too old for the newest.
-        torch: whether it needs torch.
-        note: how it differs from plain CD-1 with momentum and weight cost.
+        name: Label in the tables.
+        script: File name in `candidates/`.
+        package: Name on PyPI.
+        versions: Versions to try, in order. Older ones are fallbacks for older Python versions.
+        torch: Whether the package needs torch.
+        note: Differences from plain CD-1 with momentum and weight decay.
     """
 
     name: str
@@ -59,7 +59,7 @@ PEERS = (
         "rbms",
         ("0.6.0", "0.5.0"),
         torch=True,
-        note="CD-1, not centred; samples the reconstruction; weight cost on the biases, too; "
+        note="CD-1, not centered; samples the reconstruction; weight cost on the biases, too; "
         "visible biases start at the data's log-odds",
     ),
 )
@@ -67,17 +67,17 @@ PEERS = (
 
 @dataclass(frozen=True)
 class Environment:
-    """Where a peer is installed.
+    """Installed environment of a peer.
 
     Attributes:
-        python: its interpreter.
-        version: of the peer.
-        passed_over: newer versions, each with the reason why it could not be installed.
+        python: Path of the interpreter.
+        version: Installed version of the peer.
+        skipped_versions: Newer versions, each with the reason why it could not be installed.
     """
 
     python: str
     version: str
-    passed_over: tuple[str, ...]
+    skipped_versions: tuple[str, ...]
 
 
 class NotInstalled(Exception):
@@ -85,16 +85,16 @@ class NotInstalled(Exception):
 
 
 def environment(peer: Peer, folder: Path, python: str = sys.executable, torch_index: str | None = None) -> Environment:
-    """An environment in `folder` with the first version of `peer` that can be installed; kept for the next time.
+    """Return a cached or new environment with the first version of `peer` that can be installed.
 
     Args:
-        peer: which.
-        folder: of all environments.
-        python: makes the environment.
-        torch_index: the package index that torch comes from; the usual one unless given.
+        peer: Package to install.
+        folder: Parent directory of all environments.
+        python: Interpreter that creates the environment.
+        torch_index: Package index for torch. Default: pip's index.
 
     Raises:
-        NotInstalled: with pip's last word on every version.
+        NotInstalled: If no version can be installed. The message has pip's error for each version.
     """
     reasons: list[str] = []
     for version in peer.versions:
@@ -104,23 +104,19 @@ def environment(peer: Peer, folder: Path, python: str = sys.executable, torch_in
                 _install(peer, version, home, python, torch_index)
             return Environment(str(home / "bin" / "python"), version, tuple(reasons))
         except subprocess.CalledProcessError as error:
-            said = [line for line in (error.stderr or "").splitlines() if line.startswith("ERROR")] or [str(error)]
-            reasons.append(f"{version} cannot be installed: {said[0].removeprefix('ERROR: ')}")
+            errors = [line for line in (error.stderr or "").splitlines() if line.startswith("ERROR")] or [str(error)]
+            reasons.append(f"{version} cannot be installed: {errors[0].removeprefix('ERROR: ')}")
             print(f"{peer.package} {reasons[-1]}", flush=True)
             shutil.rmtree(home, ignore_errors=True)
     raise NotInstalled("; ".join(reasons))
 
 
 def python_version(python: str) -> str:
-    """Of an interpreter, such as 3.12.
-
-    Raises:
-        SystemExit: it is none.
-    """
+    """Return the major and minor version of the interpreter `python`, such as "3.12"."""
     try:
         return _run([python, "-c", "import sys; print(*sys.version_info[:2], sep='.')"]).strip()
     except (OSError, subprocess.CalledProcessError) as error:
-        raise SystemExit(f"{python} is no Python: give another --python.") from error
+        raise SystemExit(f"{python} is not a working Python interpreter. Pass a different --python.") from error
 
 
 def _install(peer: Peer, version: str, home: Path, python: str, torch_index: str | None) -> None:
@@ -128,7 +124,7 @@ def _install(peer: Peer, version: str, home: Path, python: str, torch_index: str
     _run([python, "-m", "venv", "--clear", str(home)])
     pip = [str(home / "bin" / "python"), "-m", "pip", "install", "-q", "-c", str(CONSTRAINTS)]
     requirement = f"{peer.package}=={version}"
-    _run([*pip, "--dry-run", "--no-deps", requirement])  # before torch, which is large
+    _run([*pip, "--dry-run", "--no-deps", requirement])  # Fail before the large torch download.
     if peer.torch:
         _run([*pip, *(["--index-url", torch_index] if torch_index else []), TORCH])
     _run([*pip, requirement])

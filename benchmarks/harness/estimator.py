@@ -1,4 +1,4 @@
-"""Contestants that have scikit-learn's interface: `fit`, and the same attributes afterwards."""
+"""Adapter for RBM candidates with scikit-learn's estimator interface."""
 
 from collections.abc import Callable
 from typing import Any
@@ -9,7 +9,7 @@ from harness.worker import Settings, Train, Trained
 
 
 def training(settings: Settings, make: Callable[[int], Any]) -> Train:
-    """Train what `make` gives for a number of epochs, with data of the type that the precision says."""
+    """Return a function that fits the estimator `make(epochs)` on data in the dtype of `settings.precision`."""
     dtype = np.float64 if settings.precision == "float64" else np.float32
     data = np.load(settings.data).astype(dtype, copy=False)
 

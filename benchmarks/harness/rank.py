@@ -1,6 +1,6 @@
-"""The inside of a process that trains when it is its turn: work comes over a socket, and its figures go back.
+"""Request loop of a benchmark rank, which receives work over a socket and replies with its measurements.
 
-A line of JSON each. Between two turns the process waits for the next line, and takes no time of the processor.
+Each message is one line of JSON. Between turns, the process blocks on the socket and uses no CPU time.
 """
 
 import json
@@ -13,12 +13,12 @@ from typing import Any
 
 @dataclass(frozen=True)
 class Work:
-    """What is trained in a turn.
+    """Training request for one turn.
 
     Attributes:
-        network: which one.
-        examples: of an epoch, of both processes together.
-        epochs: that count; one more comes before them.
+        network: Name of the network.
+        examples: Examples per epoch, over both processes.
+        epochs: Number of timed epochs. One warm-up epoch precedes them.
     """
 
     network: str
@@ -28,35 +28,35 @@ class Work:
 
 @dataclass
 class Clock:
-    """When the epochs ended, and what the network had learnt by then."""
+    """Record of the end time and training loss of each epoch."""
 
     ends: list[float] = field(default_factory=list)
     losses: list[float] = field(default_factory=list)
 
     def epoch_ended(self, loss: float) -> None:
-        """Now, with this mean training loss."""
+        """Record the current time and the epoch's mean training loss."""
         self.ends.append(time.perf_counter())
         self.losses.append(loss)
 
     def figures(self, examples: int) -> dict[str, float]:
-        """Examples a second after the first epoch, of so many an epoch; the loss of the first epoch that counts."""
+        """Return the throughput after the warm-up epoch, given `examples` per epoch, and the first timed loss."""
         return {"rate": examples * (len(self.ends) - 1) / (self.ends[-1] - self.ends[0]), "loss": self.losses[1]}
 
 
 Train = Callable[[Work], dict[str, float]]
-"""Trains a new network, and gives the figures of all who train with this process; of one of them, if they are many."""
+"""Function that trains a new network. Of the ranks that train together, only one returns the measurements."""
 
 
 def take_turns(address: str, train: Train) -> None:
-    """Work whenever a line comes from the socket at `address`, until it closes."""
+    """Call `train` for each request from the socket at `address`, until the socket closes."""
     with socket.socket(socket.AF_UNIX) as connection:
         connection.connect(address)
         with connection.makefile("rw", encoding="utf-8") as lines:
             for line in lines:
-                asked: dict[str, Any] = json.loads(line)
-                print(json.dumps(train(Work(**asked))), file=lines, flush=True)
+                request: dict[str, Any] = json.loads(line)
+                print(json.dumps(train(Work(**request))), file=lines, flush=True)
 
 
-def as_line(work: Work) -> str:
-    """For `take_turns`."""
+def to_line(work: Work) -> str:
+    """Serialize `work` as a request line for `take_turns`."""
     return json.dumps(asdict(work))

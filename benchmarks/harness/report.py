@@ -1,4 +1,4 @@
-"""Results: medians against limits, the machine they belong to, a table for people and a JSON file for programs."""
+"""Benchmark reports: medians relative to baselines, machine details, Markdown tables and JSON files."""
 
 import json
 import os
@@ -11,64 +11,65 @@ from typing import Any
 import torch
 
 from anabranch import __version__
-from harness.contestant import Contestant
+from harness.candidate import Candidate
 
 Row = Mapping[str, Any]
 Columns = dict[str, tuple[str, str]]
-"""Keys of a row, each with its heading and its format."""
+"""Heading and format specification for each row key."""
 
 RATES: Columns = {
-    "name": ("contestant", ""),
+    "name": ("candidate", ""),
     "precision": ("precision", ""),
     "samples_per_second": ("samples/s", ",.0f"),
     "gflop_per_second": ("GFLOP/s", ".1f"),
-    "of_float32_limit": ("of the float32 GEMM", ".2f"),
-    "of_own_limit": ("of its own GEMM", ".2f"),
+    "of_float32_limit": ("fraction of float32 GEMM", ".2f"),
+    "of_own_limit": ("fraction of same-precision GEMM", ".2f"),
     "peak_memory_mb": ("peak memory, MB", ",.0f"),
 }
 
 
-def speed(contestant: Contestant) -> dict[str, Any]:
-    """Who a contestant is, and the median rate of its rounds, if it has finished them."""
-    entry, speeds = contestant.entry, contestant.rates
-    found: dict[str, Any] = {
+def speed(candidate: Candidate) -> dict[str, Any]:
+    """Return a row that describes a candidate, with its median throughput if it finished all rounds."""
+    entry, speeds = candidate.entry, candidate.rates
+    row: dict[str, Any] = {
         "name": entry.name,
         "version": entry.version,
         "precision": entry.settings.precision,
         "note": entry.note,
-        "failure": contestant.failure,
+        "failure": candidate.failure,
         "rounds": [round(rate, 1) for rate in speeds],
-        "peak_memory_mb": contestant.peak_memory_mb or None,
+        "peak_memory_mb": candidate.peak_memory_mb or None,
     }
-    if contestant.failure or not speeds:
-        return found
-    return found | {"samples_per_second": round(statistics.median(speeds), 1)}
+    if candidate.failure or not speeds:
+        return row
+    return row | {"samples_per_second": round(statistics.median(speeds), 1)}
 
 
-def rates(contestant: Contestant, float32: Contestant, own: Contestant, flop: int) -> dict[str, Any]:
-    """The speed of a contestant that all take as `flop` an example, against two limits.
+def rates(candidate: Candidate, float32: Candidate, same_precision: Candidate, flop: int) -> dict[str, Any]:
+    """Return a row with a candidate's throughput relative to the float32 and same-precision GEMM baselines.
 
-    Rates are medians of the rounds; so are the fractions, each round's rate being divided by the limit's of that round.
+    `flop` is the operation count per example. Rates are medians over the rounds, and fractions are medians of the
+    per-round ratios.
     """
-    found, speeds = speed(contestant), contestant.rates
-    if "samples_per_second" not in found:
-        return found
-    return found | {
+    row, speeds = speed(candidate), candidate.rates
+    if "samples_per_second" not in row:
+        return row
+    return row | {
         "gflop_per_second": round(statistics.median(speeds) * flop / 1e9, 2),
         "of_float32_limit": median_ratio(speeds, float32.rates),
-        "of_own_limit": median_ratio(speeds, own.rates),
+        "of_own_limit": median_ratio(speeds, same_precision.rates),
     }
 
 
 def median_ratio(values: Sequence[float], limits: Sequence[float]) -> float | None:
-    """The median over the rounds of value / limit; None where the limit has not finished them."""
+    """Return the median of the per-round ratios, or None if the two series have different lengths."""
     if len(values) != len(limits):
         return None
     return round(statistics.median(value / limit for value, limit in zip(values, limits, strict=True)), 3)
 
 
 def machine() -> dict[str, Any]:
-    """What the figures belong to."""
+    """Return the hardware and software versions of this machine."""
     return {
         "cpu": _processor(),
         "cores": len(os.sched_getaffinity(0)),
@@ -79,16 +80,16 @@ def machine() -> dict[str, Any]:
     }
 
 
-def machine_line(found: Mapping[str, Any]) -> str:
-    """The same for people."""
+def format_machine(info: Mapping[str, Any]) -> str:
+    """Format the result of `machine` as one line."""
     return (
-        f"{found['cpu']} ({found['instructions']}), {found['cores']} cores; torch {found['torch']}, "
-        f"Python {found['python']}, Anabranch {found['anabranch']}"
+        f"{info['cpu']} ({info['instructions']}), {info['cores']} cores; torch {info['torch']}, "
+        f"Python {info['python']}, Anabranch {info['anabranch']}"
     )
 
 
 def table(rows: Sequence[Row], columns: Columns) -> str:
-    """A Markdown table; what a row does not have is a dash."""
+    """Format `rows` as a Markdown table, with a dash for missing values."""
     cells = [[title for title, _ in columns.values()]]
     cells += [[_cell(row.get(key), form) for key, (_, form) in columns.items()] for row in rows]
     widths = [max(len(cell) for cell in column) for column in zip(*cells, strict=True)]
@@ -97,14 +98,14 @@ def table(rows: Sequence[Row], columns: Columns) -> str:
 
 
 def notes(rows: Sequence[Row]) -> str:
-    """What sets contestants apart, and why some have no figures."""
+    """Format the candidates' notes and failure messages as a Markdown list."""
     lines = [f"- {row['name']} {row['version']}: {row['note']}." for row in rows if row.get("note")]
     lines += [f"- {row['name']} FAILED: {row['failure']}" for row in rows if row.get("failure")]
     return "\n".join(lines)
 
 
 def write(folder: Path | None, name: str, content: Mapping[str, Any], text: str) -> None:
-    """Print `text`, and keep it as NAME.md and `content` as NAME.json in `folder` if there is one."""
+    """Print `text`. If `folder` is set, also write `text` to NAME.md and `content` to NAME.json in it."""
     print(f"\n{text}")
     if folder is not None:
         folder.mkdir(parents=True, exist_ok=True)

@@ -1,9 +1,11 @@
-"""Two hosts on this machine, made of network namespaces by the scripts of a folder: `rig.sh` and `rigrun.sh`. As root.
+"""Two virtual hosts on this machine, built from network namespaces by `rig.sh` and `rigrun.sh`. Requires root.
 
-RATE=1000mbit rig.sh up 2                     makes the hosts mph0 and mph1, which reach each other by these names
-rigrun.sh RANKS RANKS-A-HOST OPTIONS -- …     is an mpirun over them
-rig.sh on mph1 …                              runs a command on one
-rig.sh down                                   ends them
+The scripts must support these commands:
+
+- `RATE=1000mbit rig.sh up 2` creates the hosts mph0 and mph1, which reach each other by these names.
+- `rigrun.sh RANKS RANKS-PER-HOST OPTIONS -- COMMAND` runs mpirun across the hosts.
+- `rig.sh on mph1 COMMAND` runs a command on one host.
+- `rig.sh down` removes the hosts.
 """
 
 import itertools
@@ -24,12 +26,12 @@ AS_ROOT = {"PRTE_ALLOW_RUN_AS_ROOT": "1", "PRTE_ALLOW_RUN_AS_ROOT_CONFIRM": "1"}
 
 @dataclass(frozen=True)
 class Rig:
-    """Two hosts, and how commands get there.
+    """Pair of virtual hosts, and the commands to run programs on them.
 
     Attributes:
-        scripts: their folder.
-        mbit: per second, of each wire.
-        private: a folder of this run alone, for the rig's state and for shared memory.
+        scripts: Directory with rig.sh and rigrun.sh.
+        mbit: Speed of each link in Mbit/s.
+        private: Directory of this run for the rig's state and for shared memory.
     """
 
     scripts: Path
@@ -38,16 +40,16 @@ class Rig:
 
     @property
     def environment(self) -> dict[str, str]:
-        """Of all commands."""
+        """Environment variables for all commands."""
         path = f"{Path(find_mpirun()).parent}:{os.environ.get('PATH', '')}"
         return os.environ | AS_ROOT | {"PATH": path, "RATE": f"{self.mbit}mbit", "RIG_DIR": str(self.private)}
 
     @property
     def mpirun(self) -> list[str]:
-        """Before a program: starts a rank of it on each host."""
+        """Command prefix that starts one rank on each host."""
         settings = {
             "mpi_yield_when_idle": "1",
-            "btl_tcp_flags": "send,inplace",  # as Anabranch has it, but `-m mpi4py` starts MPI before that
+            "btl_tcp_flags": "send,inplace",  # Anabranch sets this too, but `-m mpi4py` starts MPI earlier.
             "btl_sm_backing_directory": str(self.private),
             "osc_sm_backing_directory": str(self.private),
         }
@@ -55,21 +57,17 @@ class Rig:
         return [str(self.scripts / "rigrun.sh"), "2", "1", *options, "--"]
 
     def on(self, host: str) -> list[str]:
-        """Before a command: runs it on `host`."""
+        """Return the command prefix that runs a command on `host`."""
         return [str(self.scripts / "rig.sh"), "on", host]
 
     @contextmanager
     def up(self) -> Iterator[None]:
-        """The hosts, for a while.
-
-        Raises:
-            SystemExit: there are network namespaces already.
-        """
-        signal.signal(signal.SIGTERM, lambda *_: sys.exit("stopped"))  # as Ctrl-C does: the hosts are taken down
+        """Create the hosts, and remove them when the context exits."""
+        signal.signal(signal.SIGTERM, lambda *_: sys.exit("stopped"))  # Remove the hosts, as on Ctrl-C.
         script, environment = str(self.scripts / "rig.sh"), self.environment
-        there = subprocess.run(["ip", "netns", "list"], capture_output=True, text=True, check=True).stdout.split()
-        if there:  # somebody else's: the rig's end would end them
-            raise SystemExit(f"there are network namespaces already ({', '.join(there[:3])}, …): take them down first")
+        existing = subprocess.run(["ip", "netns", "list"], capture_output=True, text=True, check=True).stdout.split()
+        if existing:  # Taking the rig down would destroy these unrelated namespaces.
+            raise SystemExit(f"Network namespaces already exist ({', '.join(existing[:3])}, …). Remove them first.")
         try:
             subprocess.run([script, "up", "2"], env=environment, check=True)
             yield

@@ -1,4 +1,4 @@
-"""`anabranch train` in a subprocess, on so many cores, and what its summary says."""
+"""Helper that runs `anabranch train` in a subprocess with a given core layout."""
 
 import json
 import subprocess
@@ -8,25 +8,25 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from harness.contestant import bound_to, own_cores
+from harness.candidate import pick_cores, pinned_to
 
 
 @dataclass(frozen=True)
 class Cores:
-    """A way to use the machine's cores: so many MPI workers, each of so many threads. One worker is one process."""
+    """Core layout: the number of MPI workers and the threads per worker. A single worker runs without MPI."""
 
     workers: int
     threads: int
 
     @classmethod
     def parse(cls, text: str) -> "Cores":
-        """From WORKERSxTHREADS."""
+        """Parse a layout of the form WORKERSxTHREADS."""
         workers, _, threads = text.partition("x")
         return cls(int(workers), int(threads))
 
     @property
     def count(self) -> int:
-        """Cores that it uses."""
+        """Total number of cores."""
         return self.workers * self.threads
 
     def __str__(self) -> str:
@@ -35,22 +35,18 @@ class Cores:
 
 
 def train(options: Sequence[str], cores: Cores, folder: Path) -> dict[str, Any]:
-    """The summary of a run with these options, in the new `folder`.
-
-    Raises:
-        SystemExit: it failed, with what it said.
-    """
-    world = ["--workers", str(cores.workers), "--world", "mpi" if cores.workers > 1 else "single"]
+    """Run `anabranch train` with `options` in the new run directory `folder`, and return its summary."""
+    backend = ["--workers", str(cores.workers), "--backend", "mpi" if cores.workers > 1 else "single"]
     threads = ["--threads", str(cores.threads), "--out", str(folder)]
-    with bound_to(own_cores(cores.count)):
+    with pinned_to(pick_cores(cores.count)):
         run = subprocess.run(
-            [sys.executable, "-m", "anabranch", "train", *options, *world, *threads],
+            [sys.executable, "-m", "anabranch", "train", *options, *backend, *threads],
             stdout=subprocess.DEVNULL,
             stderr=subprocess.PIPE,
             text=True,
             check=False,
         )
     if run.returncode != 0:
-        raise SystemExit(f"the run on {cores} failed: {run.stderr.strip()}")
+        raise SystemExit(f"The run on {cores} failed: {run.stderr.strip()}")
     summary: dict[str, Any] = json.loads((folder / "summary.json").read_text(encoding="utf-8"))
     return summary

@@ -1,7 +1,7 @@
-"""The inside of a contestant's process: settings on the command line, then a request and a reply a line, as JSON.
+"""Request loop of a candidate process. Settings come from the command line, and requests are lines of JSON.
 
-It needs NumPy alone, for it also runs in the environments of other packages. Between two requests it waits for its
-standard input and takes no time of the processor. Replies have a pipe of their own: packages print what they like.
+This module depends only on NumPy, because it also runs in the environments of other packages. Between requests, it
+blocks on standard input and uses no CPU time. Replies use a separate pipe, since packages may print to stdout.
 """
 
 import json
@@ -22,22 +22,22 @@ Float32 = NDArray[np.float32]
 
 @dataclass(frozen=True)
 class Settings:
-    """What a contestant trains, and how.
+    """Model, data and hyperparameters of a candidate.
 
     Attributes:
-        sizes: units of the layers, the input first; an RBM has two.
-        examples: of an epoch.
-        batch_size: of every step.
-        precision: float32 or bf16-mixed.
-        threads: of the process.
-        data: a .npy file [examples, sizes[0]], float32 in [0, 1].
-        labels: a .npy file [examples] int64, of supervised training.
-        learning_rate: constant.
-        momentum: of stochastic gradient descent, from the start.
-        weight_cost: the L2 penalty's factor on the weights.
-        shuffle: whether every epoch has an order of its own, for those who can choose.
-        dropout: probability with which a hidden unit is left out of a step of supervised training.
-        seed: of all chance.
+        sizes: Layer sizes, input first. An RBM has two.
+        examples: Examples per epoch.
+        batch_size: Examples per step.
+        precision: "float32" or "bf16-mixed". Estimators also accept "float64".
+        threads: Number of threads in the process.
+        data: Path of a .npy file, [examples, sizes[0]] float32 in [0, 1].
+        labels: Path of a .npy file, [examples] int64, for supervised training.
+        learning_rate: Constant learning rate.
+        momentum: SGD momentum, applied from the first step.
+        weight_cost: Coefficient of the L2 penalty on the weights.
+        shuffle: Whether to reshuffle in every epoch, if the candidate supports it.
+        dropout: Dropout probability of hidden units in supervised training.
+        seed: Random seed.
     """
 
     sizes: tuple[int, ...]
@@ -57,11 +57,11 @@ class Settings:
 
 @dataclass(frozen=True)
 class Trained:
-    """What a training was.
+    """Result of one training request.
 
     Attributes:
-        examples: seen, each as often as it was.
-        parameters: of an RBM: `weight` [hidden, visible], `visible_bias`, `hidden_bias`.
+        examples: Number of examples processed, counting repeats.
+        parameters: RBM parameters: `weight` [hidden, visible], `visible_bias` and `hidden_bias`.
     """
 
     examples: int
@@ -69,7 +69,7 @@ class Trained:
 
 
 Train = Callable[[int], Trained]
-"""Train a new model for so many epochs."""
+"""Function that trains a new model for the given number of epochs."""
 
 
 def serve(prepare: Callable[[Settings], Train]) -> None:
@@ -79,11 +79,11 @@ def serve(prepare: Callable[[Settings], Train]) -> None:
     with os.fdopen(replies, "w", encoding="utf-8", buffering=1) as out:
         print(json.dumps({"ready": True}), file=out)
         for line in sys.stdin:
-            print(json.dumps(answer(train, json.loads(line))), file=out)
+            print(json.dumps(handle_request(train, json.loads(line))), file=out)
 
 
-def answer(train: Train, request: Mapping[str, Any]) -> dict[str, Any]:
-    """Train for `request["epochs"]`, timed; keep the parameters in the file `request["keep"]` if it is named."""
+def handle_request(train: Train, request: Mapping[str, Any]) -> dict[str, Any]:
+    """Time training for `request["epochs"]` epochs, and save the parameters to `request["keep"]` if it is set."""
     began = perf_counter()
     trained = train(request["epochs"])
     seconds = perf_counter() - began
@@ -94,12 +94,12 @@ def answer(train: Train, request: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def peak_memory_mb() -> float:
-    """The most memory that this process ever held, in MB (10⁶ bytes).
+    """Return the peak resident memory of this process in MB (10⁶ bytes).
 
-    From the kernel's status file where there is one: `ru_maxrss` starts at what the parent had when it started us.
+    The kernel's status file is preferred, because `ru_maxrss` starts at the parent's usage at the time of the fork.
     """
     status = Path("/proc/self/status")
     lines = status.read_text(encoding="utf-8").splitlines() if status.exists() else []
-    found = [int(line.split()[1]) for line in lines if line.startswith("VmHWM:")]
-    kilobytes = found[0] if found else resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+    peaks = [int(line.split()[1]) for line in lines if line.startswith("VmHWM:")]
+    kilobytes = peaks[0] if peaks else resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
     return kilobytes * 1024 / 1e6

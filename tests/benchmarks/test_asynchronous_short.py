@@ -1,4 +1,4 @@
-"""The benchmarks of work at the workers' own pace, on the digits: their figures fit together, whatever the time."""
+"""Consistency checks for the asynchronous benchmarks on digits, independent of machine speed."""
 
 import json
 import subprocess
@@ -15,7 +15,7 @@ pytestmark = pytest.mark.benchmark
 
 
 def run(name: str, out: Path, *options: str) -> tuple[dict[str, Any], str]:
-    """The JSON report of a benchmark that ends well, and what it prints."""
+    """Run a benchmark, assert that it succeeds, and return its JSON report and stdout."""
     file = out / f"{name}.json"
     command = [sys.executable, str(ROOT / "benchmarks" / f"{name}.py"), "--out", str(file), *options]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
@@ -25,7 +25,7 @@ def run(name: str, out: Path, *options: str) -> tuple[dict[str, Any], str]:
 
 
 def kill_one(out: Path, *options: str) -> tuple[dict[str, Any], str]:
-    """The row of a run that loses one of two workers, and what is printed."""
+    """Kill one of two workers, and return the result row and stdout."""
     common = ["--times", "1", "--workers", "2", "--limit", "120", "--folder", str(out / "runs"), *options]
     content, printed = run("kill_workers", out, *common, "--", *TRAIN)
     (row,) = content["rows"]
@@ -35,26 +35,26 @@ def kill_one(out: Path, *options: str) -> tuple[dict[str, Any], str]:
     return row, printed
 
 
-def test_a_simulated_straggler(tmp_path: Path) -> None:
-    content, printed = run("stragglers", tmp_path, "--worlds", "simulated", "--data", "digits", "--epochs", "4")
-    window, served, in_step, balanced, portions = content["rows"]
-    assert [window["server"], served["server"], in_step["server"]] == ["window", "ranks:1", "in step"]
+def test_downpour_and_balancing_tolerate_a_simulated_straggler(tmp_path: Path) -> None:
+    content, printed = run("stragglers", tmp_path, "--backends", "simulated", "--data", "digits", "--epochs", "4")
+    window, served, synchronous, balanced, portions = content["rows"]
+    assert [window["server"], served["server"], synchronous["server"]] == ["window", "ranks:1", "synchronous"]
     for row in (window, served):
         assert row["strategy"] == "downpour"
         assert row["of_ideal"] > 0.75
         assert row["one_slow"] < row["all_fast"]
-        assert row["one_slow"] > in_step["one_slow"]
-    assert in_step["one_slow"] < in_step["all_fast"] / 2
-    assert min(balanced["of_ideal"], portions["of_ideal"]) > 2 * in_step["of_ideal"]
-    assert in_step["of_slowest"] == pytest.approx(4 * in_step["one_slow"] / in_step["all_fast"])
-    assert in_step["of_ideal"] == pytest.approx(in_step["of_slowest"] / 3.25)
+        assert row["one_slow"] > synchronous["one_slow"]
+    assert synchronous["one_slow"] < synchronous["all_fast"] / 2
+    assert min(balanced["of_ideal"], portions["of_ideal"]) > 2 * synchronous["of_ideal"]
+    assert synchronous["of_slowest"] == pytest.approx(4 * synchronous["one_slow"] / synchronous["all_fast"])
+    assert synchronous["of_ideal"] == pytest.approx(synchronous["of_slowest"] / 3.25)
     assert content["least_of_ideal"] == min(window["of_ideal"], served["of_ideal"])
     assert f"at least {content['least_of_ideal']:.3f} of the ideal" in printed
 
 
-def test_a_worker_is_killed_and_the_others_go_on(tmp_path: Path) -> None:
+def test_run_with_server_survives_a_killed_worker(tmp_path: Path) -> None:
     row, _ = kill_one(tmp_path)
-    assert row["victim"] in (1, 2)  # rank 0 serves
+    assert row["victim"] in (1, 2)  # Rank 0 is the server.
     assert row["dead_workers"] == [row["victim"] - 1]
     assert row["code"] == 0
     assert row["computed"] == row["applied"] + row["lost"]
@@ -62,10 +62,10 @@ def test_a_worker_is_killed_and_the_others_go_on(tmp_path: Path) -> None:
     assert 0 <= row["error"] < 0.5
 
 
-def test_without_servers_a_death_ends_the_run_with_a_sentence(tmp_path: Path) -> None:
+def test_run_with_windows_aborts_with_one_message_when_a_worker_is_killed(tmp_path: Path) -> None:
     row, printed = kill_one(tmp_path, "--server", "window")
     assert row["victim"] in (0, 1)
     assert row["code"] != 0
-    (sentence,) = row["sentences"]
-    assert f"said: {sentence}" in printed
+    (message,) = row["sentences"]
+    assert f"message: {message}" in printed
     assert row["error"] is None

@@ -1,4 +1,4 @@
-"""The benchmarks run from end to end and fill their reports. Whether the figures are good is not asked here."""
+"""End-to-end smoke tests of the benchmarks. They check the reports, not the performance."""
 
 import json
 import subprocess
@@ -12,13 +12,13 @@ import torch
 ROOT = Path(__file__).parent.parent.parent
 SPEEDS = ("samples_per_second", "gflop_per_second", "of_float32_limit", "of_own_limit", "peak_memory_mb")
 PRECISIONS = ["float32", "bf16-mixed"][: 1 + torch.ops.mkldnn._is_mkldnn_bf16_supported()]
-CONTESTANTS = [f"{name} {precision}" for name in ("GEMM", "Anabranch") for precision in PRECISIONS]
+CANDIDATES = [f"{name} {precision}" for name in ("GEMM", "Anabranch") for precision in PRECISIONS]
 
 pytestmark = pytest.mark.benchmark
 
 
 def run(name: str, out: Path, *options: str) -> dict[str, Any]:
-    """The JSON report of a benchmark's short form; its table has the same contestants."""
+    """Run a benchmark with --short, check that it prints its table, and return its JSON report."""
     command = [sys.executable, str(ROOT / "benchmarks" / f"{name}.py"), "--short", "--out", str(out), *options]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
@@ -29,7 +29,7 @@ def run(name: str, out: Path, *options: str) -> dict[str, Any]:
 
 
 def check_speeds(rows: list[dict[str, Any]], rounds: int) -> None:
-    assert [row["name"] for row in rows] == CONTESTANTS
+    assert [row["name"] for row in rows] == CANDIDATES
     for row in rows:
         assert row["failure"] is None
         assert len(row["rounds"]) == rounds
@@ -37,7 +37,7 @@ def check_speeds(rows: list[dict[str, Any]], rounds: int) -> None:
     assert rows[0]["of_float32_limit"] == rows[0]["of_own_limit"] == rows[len(PRECISIONS) - 1]["of_own_limit"] == 1
 
 
-def test_throughput_of_contrastive_divergence(tmp_path: Path) -> None:
+def test_cd_throughput_reports_speed_and_quality(tmp_path: Path) -> None:
     content = run("cd_throughput", tmp_path, "--data", "digits", "--hidden", "50")
     assert (content["settings"]["visible"], content["settings"]["hidden"]) == (64, 50)
     check_speeds(content["contestants"], rounds=3)
@@ -46,13 +46,13 @@ def test_throughput_of_contrastive_divergence(tmp_path: Path) -> None:
         assert 0 < row["reconstruction_error"] < 64
 
 
-def test_throughput_on_noise_of_any_width(tmp_path: Path) -> None:
+def test_cd_throughput_accepts_random_data_of_any_width(tmp_path: Path) -> None:
     content = run("cd_throughput", tmp_path, "--data", "random", "--visible", "30", "--hidden", "20")
     assert content["settings"]["examples"] == 1000
     check_speeds(content["contestants"], rounds=3)
 
 
-def test_estimators(tmp_path: Path) -> None:
+def test_estimators_benchmark_reports_speed_up_over_sklearn(tmp_path: Path) -> None:
     content = run("estimators", tmp_path)
     rows = content["contestants"]
     kinds = [(row["name"].partition(" ")[0].strip(","), row["precision"]) for row in rows]
@@ -66,24 +66,23 @@ def test_estimators(tmp_path: Path) -> None:
     assert rows[0]["speed_up"] == rows[1]["speed_up"] == 1
 
 
-def test_peers(tmp_path: Path) -> None:
-    """One that is there, and one that is not in its environment: it is named, and the others go on."""
+def test_missing_peer_is_reported_and_other_candidates_still_run(tmp_path: Path) -> None:
     version = f"py{sys.version_info[0]}.{sys.version_info[1]}"
     for peer in ("scikit-learn-1.9.1", "rbms-0.6.0"):
         pretend_to_install(tmp_path / f"{peer}-{version}")
     options = ["--data", "digits", "--hidden", "50", "--peers", "scikit-learn", "rbms"]
     content = run("cd_throughput", tmp_path, *options, "--environments", str(tmp_path))
-    *ours, there, missing = content["contestants"]
-    check_speeds(ours, rounds=3)
-    assert there["name"] == "scikit-learn"
-    assert there["of_float32_limit"] == there["of_own_limit"] > 0
-    assert -64 < there["pseudo_likelihood"] < 0
+    *built_in, installed, missing = content["contestants"]
+    check_speeds(built_in, rounds=3)
+    assert installed["name"] == "scikit-learn"
+    assert installed["of_float32_limit"] == installed["of_own_limit"] > 0
+    assert -64 < installed["pseudo_likelihood"] < 0
     assert missing["name"] == "rbms"
     assert "No module named 'rbms'" in missing["failure"]
 
 
 def pretend_to_install(environment: Path) -> None:
-    """An environment that holds what this one does."""
+    """Create a fake environment that forwards to the current interpreter."""
     (environment / "bin").mkdir(parents=True)
     python = environment / "bin" / "python"
     python.write_text(f'#!/bin/sh\nexec {sys.executable} "$@"\n')
@@ -91,7 +90,7 @@ def pretend_to_install(environment: Path) -> None:
     (environment / "installed").touch()
 
 
-def test_a_whole_network(tmp_path: Path) -> None:
+def test_dbn_pretrain_reports_each_layer_and_the_total(tmp_path: Path) -> None:
     options = ["--data", "digits", "--layers", "64-30-20", "--cores", "1x1", "2x1"]
     content = run("dbn_pretrain", tmp_path, *options)
     rows = content["pretraining"]

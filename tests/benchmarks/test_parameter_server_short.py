@@ -1,4 +1,4 @@
-"""The benchmark of the parameter server's transports, on few parameters: its tables have what they should have."""
+"""Smoke tests of the parameter server benchmark with few parameters."""
 
 import json
 import subprocess
@@ -29,7 +29,7 @@ def run(*options: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run([sys.executable, str(SCRIPT), *options], capture_output=True, text=True, check=False)
 
 
-def test_both_transports(tmp_path: Path) -> None:
+def test_report_covers_window_and_served_transports(tmp_path: Path) -> None:
     file = tmp_path / "figures.json"
     sizes = ["--parameters", "5000", "--seconds", "0.5", "--rounds", "2", "--repeats", "3"]
     done = run(*sizes, "--out", str(file))
@@ -57,14 +57,14 @@ def test_both_transports(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("options", "said"),
+    ("options", "expected"),
     [
         (["--parts", "hosts"], "--rig"),
         (["--parts", "progress,speed"], "progress,transports,hosts"),
-        (["--rounds", "0"], "a round"),
+        (["--rounds", "0"], "must be positive"),
     ],
 )
-def test_what_cannot_be_run_is_refused(options: list[str], said: str) -> None:
+def test_invalid_options_exit_with_usage_error(options: list[str], expected: str) -> None:
     done = run(*options)
     assert done.returncode == 2
-    assert said in done.stderr
+    assert expected in done.stderr

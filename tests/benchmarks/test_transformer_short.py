@@ -1,4 +1,4 @@
-"""The benchmark on a text, with its narrow network: its figures fit together, whatever the time."""
+"""Consistency checks for the transformer benchmark with --quick, independent of machine speed."""
 
 import json
 import subprocess
@@ -19,39 +19,39 @@ def run(*options: str) -> subprocess.CompletedProcess[str]:
 
 
 def rows(out: Path, name: str, *options: str) -> list[dict[str, Any]]:
-    """The rows of a run that ends well, which are printed, too."""
+    """Run the benchmark, check that it succeeds and prints its table, and return the rows."""
     done = run("--epochs", "2", "--out", str(out), *options)
     assert done.returncode == 0, done.stdout + done.stderr
     assert (out / f"{name}.md").read_text().strip() in done.stdout
-    found: list[dict[str, Any]] = json.loads((out / f"{name}.json").read_text())["rows"]
-    return found
+    results: list[dict[str, Any]] = json.loads((out / f"{name}.json").read_text())["rows"]
+    return results
 
 
-def test_strategies_on_a_slow_network(tmp_path: Path) -> None:
-    found = rows(tmp_path, "transformer", "--strategies", "allreduce,averaging,downpour")
-    allreduce, averaging, downpour = found
-    assert [row["name"] for row in found] == ["allreduce", "averaging", "downpour"]
-    for row in found:
+def test_averaging_sends_less_and_finishes_sooner_than_allreduce(tmp_path: Path) -> None:
+    results = rows(tmp_path, "transformer", "--strategies", "allreduce,averaging,downpour")
+    allreduce, averaging, downpour = results
+    assert [row["name"] for row in results] == ["allreduce", "averaging", "downpour"]
+    for row in results:
         ends = [epoch["virtual_seconds"] for epoch in row["epochs"]]
         assert len(ends) == 2
         assert 0 < ends[0] < ends[1] == row["virtual_seconds"]
         assert 0 < row["to_target"] <= row["virtual_seconds"]
         assert 0 < row["bits"] < 8
-    assert averaging["sent_mb"] < allreduce["sent_mb"] / 10  # a meeting every 16 steps
+    assert averaging["sent_mb"] < allreduce["sent_mb"] / 10  # synchronizes every 16 steps
     assert averaging["virtual_seconds"] < allreduce["virtual_seconds"]
     assert downpour["sent_mb"] > averaging["sent_mb"]
 
 
-def test_each_learning_rate_is_tried(tmp_path: Path) -> None:
+def test_tune_reports_each_learning_rate(tmp_path: Path) -> None:
     (row,) = rows(tmp_path, "transformer-rates", "--strategies", "allreduce", "--tune")
     assert all(0 < row[f"{factor}"] < 8 for factor in (0.5, 1.0, 2.0))
     assert len({row[f"{factor}"] for factor in (0.5, 1.0, 2.0)}) == 3
 
 
 @pytest.mark.parametrize(
-    ("options", "said"), [(["--strategies", "gossip"], "'gossip'"), (["--epochs", "1"], "two epochs")]
+    ("options", "expected"), [(["--strategies", "gossip"], "'gossip'"), (["--epochs", "1"], "--epochs at least 2")]
 )
-def test_what_cannot_be_run_is_refused(options: list[str], said: str) -> None:
+def test_invalid_options_exit_with_usage_error(options: list[str], expected: str) -> None:
     done = run(*options)
     assert done.returncode == 2
-    assert said in done.stderr
+    assert expected in done.stderr

@@ -1,7 +1,7 @@
-"""Our training as `anabranch train` does it: a task, a shard, a strategy, a world of one worker.
+"""Single-worker training with the same task, shard and strategy classes that `anabranch train` uses.
 
-With labels, the fine-tuning of a DBN as a classifier (the DBN itself is not pretrained: that would not change the
-speed); else an RBM.
+With labels, the script fine-tunes a DBN as a classifier. It skips pretraining, which would not change the speed.
+Without labels, it trains an RBM.
 """
 
 from collections.abc import Mapping
@@ -28,11 +28,11 @@ from harness.worker import Float32, Settings, Train, Trained, serve
 
 
 def read_examples(path: Path, labels: Tensor | None) -> Examples:
-    """The data as `anabranch.data.load` would have them in memory: bytes, where the source has bytes."""
+    """Load the data in the format that `anabranch.data.load` uses: uint8 if the source is uint8."""
     if not path.with_name(BYTES).exists():
         return Examples(torch.from_numpy(np.load(path)), labels)
-    with np.load(path.with_name(BYTES)) as kept:
-        features, scale, shift = (torch.from_numpy(kept[name]) for name in ("features", "scale", "shift"))
+    with np.load(path.with_name(BYTES)) as archive:
+        features, scale, shift = (torch.from_numpy(archive[name]) for name in ("features", "scale", "shift"))
     return Examples(features, labels, scale, shift)
 
 
@@ -40,42 +40,42 @@ def prepare(settings: Settings) -> Train:
     torch.set_num_threads(settings.threads)
     labels = torch.from_numpy(np.load(settings.labels)) if settings.labels else None
     examples = read_examples(Path(settings.data), labels)
-    dtype = torch.float32 if settings.labels else pattern_dtype(precision(settings))
+    dtype = torch.float32 if settings.labels else pattern_dtype(get_precision(settings))
     strategy = Averaging(Rule(learning_rate=settings.learning_rate, momentum=settings.momentum))
     inputs, outputs = max(pairwise(settings.sizes), key=prod)
-    products = remembered(settings.batch_size, inputs, outputs, pattern_dtype(precision(settings)))
+    products = remembered(settings.batch_size, inputs, outputs, pattern_dtype(get_precision(settings)))
 
     def train(epochs: int) -> Trained:
         with using(products):
-            objective, parameters = classifier(settings) if settings.labels else rbm(settings)
+            objective, parameters = build_classifier(settings) if settings.labels else build_rbm(settings)
 
-        def program(comm: Communicator) -> None:
+        def run_rank(comm: Communicator) -> None:
             shard = Shard.of(examples, comm, settings.batch_size, settings.seed, dtype)
             task = Task(objective, shard, FixedEpochs(epochs), seed=settings.seed)
             carry_out(strategy, task, comm, Silent())
 
-        SimulatedWorld(1).run(program)
+        SimulatedWorld(1).run(run_rank)
         return Trained(epochs * len(examples), parameters)
 
     return train
 
 
-def rbm(settings: Settings) -> tuple[Objective, Mapping[str, Float32]]:
-    """Contrastive divergence, and the parameters that it trains."""
+def build_rbm(settings: Settings) -> tuple[Objective, Mapping[str, Float32]]:
+    """Return a contrastive divergence objective and the RBM parameters that it trains."""
     model = RBM(*settings.sizes, generator=torch.Generator().manual_seed(settings.seed))
-    objective = ContrastiveDivergence(model, weight_cost=settings.weight_cost, precision=precision(settings))
+    objective = ContrastiveDivergence(model, weight_cost=settings.weight_cost, precision=get_precision(settings))
     return objective, {name: parameter.numpy() for name, parameter in model.named_parameters()}
 
 
-def classifier(settings: Settings) -> tuple[Objective, Mapping[str, Float32]]:
-    """Back-propagation; nobody asks for its parameters."""
+def build_classifier(settings: Settings) -> tuple[Objective, Mapping[str, Float32]]:
+    """Return a backpropagation objective and an empty parameter mapping, since classifiers are not evaluated."""
     *sizes, classes = settings.sizes
-    chance = torch.Generator().manual_seed(settings.seed)
-    network = DBN(sizes, generator=chance).classifier(classes, dropout=settings.dropout, generator=chance)
-    return back_propagation(network, precision=precision(settings)), {}
+    rng = torch.Generator().manual_seed(settings.seed)
+    network = DBN(sizes, generator=rng).classifier(classes, dropout=settings.dropout, generator=rng)
+    return back_propagation(network, precision=get_precision(settings)), {}
 
 
-def precision(settings: Settings) -> Precision:
+def get_precision(settings: Settings) -> Precision:
     return "bf16-mixed" if settings.precision == "bf16-mixed" else "float32"
 
 

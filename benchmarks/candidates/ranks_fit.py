@@ -1,6 +1,6 @@
-"""Two processes that train by `anabranch.fit`: together, by a strategy in the world that they find, or each by itself.
+"""Two-process training with `anabranch.fit`, either with allreduce on the launcher's backend or independently.
 
-Arguments: the strategy's options as JSON, or "alone"; the socket.
+Arguments: the strategy options as JSON (or "alone" for independent training) and the socket address.
 """
 
 import json
@@ -17,12 +17,11 @@ ALONE = "alone"
 
 
 def main() -> None:
-    """Take turns."""
-    said, address = sys.argv[1:]
-    alone = said == ALONE
-    # One process alone is fastest by averaging, which makes the update a part of the step where that is possible.
-    name, own = ("averaging", {}) if alone else ("allreduce", json.loads(said))
-    chosen = strategy(name, Rule("sgd", RATE, MOMENTUM), own)
+    mode, address = sys.argv[1:]
+    alone = mode == ALONE
+    # Averaging is fastest for a single process, because it fuses the update into the step where possible.
+    name, options = ("averaging", {}) if alone else ("allreduce", json.loads(mode))
+    chosen = strategy(name, Rule("sgd", RATE, MOMENTUM), options)
 
     def train(work: Work) -> dict[str, float]:
         clock, examples = Clock(), work.examples // 2 if alone else work.examples

@@ -1,12 +1,11 @@
-"""Is the way that `--split auto` chooses the best, or near it, of all that can be tried by hand?
+"""Check whether `--model-parallel auto` picks the fastest parallel plan, or one close to it.
 
-    python benchmarks/split_auto.py --out results       # five networks on three clusters
-    python benchmarks/split_auto.py --processes 4 --clusters laptop
+    python benchmarks/model_parallel_auto.py --out results       # five networks on three clusters
+    python benchmarks/model_parallel_auto.py --processes 4 --clusters laptop
 
-The choice follows quick prices, most of them lower bounds (`anabranch/simulation/planner.py`). Here every way is a
-whole run in virtual time, with all replicas and the strategy `allreduce`: what `anabranch simulate --timing-only
---split N
---workers W --strategy allreduce` does. Times are of an update in the second epoch.
+The planner (`anabranch/simulation/planner.py`) uses fast cost estimates, most of them lower bounds. This script instead
+simulates a full run of every plan with all replicas, like `anabranch simulate --timing-only --model-parallel N
+--workers W --strategy allreduce`. Times are per update in the second epoch.
 """
 
 import argparse
@@ -43,41 +42,40 @@ COLUMNS: report.Columns = {
     "network": ("network", ""),
     "cluster": ("cluster", ""),
     "chosen": ("chosen", ""),
-    "chosen_ms": ("ms an update", ".3g"),
-    "best": ("the best of all", ""),
-    "best_ms": ("ms an update", ".3g"),
-    "whole_ms": ("one process a replica, ms", ".3g"),
-    "worst_ms": ("the worst, ms", ".3g"),
+    "chosen_ms": ("ms per update", ".3g"),
+    "best": ("best", ""),
+    "best_ms": ("ms per update", ".3g"),
+    "whole_ms": ("data-parallel only, ms", ".3g"),
+    "worst_ms": ("worst, ms", ".3g"),
     "ratio": ("chosen / best", ".2f"),
     "choosing": ("seconds to choose", ".1f"),
 }
 
 
 def main() -> int:
-    """Run the benchmark; return the exit code."""
     options = _options()
     rows = []
     for network in options.networks.split(","):
         for cluster in options.clusters.split(","):
-            rows.append(row(network, cluster, options))
+            rows.append(build_row(network, cluster, options))
             print(f"{network} on {cluster}: {rows[-1]['ratio']:.2f}", file=sys.stderr, flush=True)
-    text = f"{report.machine_line(report.machine())}\n\n{report.table(rows, COLUMNS)}"
-    report.write(options.out, "split_auto", {"machine": report.machine(), "rows": rows}, text)
+    text = f"{report.format_machine(report.machine())}\n\n{report.table(rows, COLUMNS)}"
+    report.write(options.out, "model_parallel_auto", {"machine": report.machine(), "rows": rows}, text)
     return 0
 
 
-def row(network: str, cluster: str, options: argparse.Namespace) -> dict[str, Any]:
-    """The choice beside all ways."""
-    outlined, width = outline(ModelOptions(model=network))
-    found = load_cluster(cluster)
-    per_node = max(options.tasks_per_node, -(-options.processes // found.nodes.count))
-    job = Job(outlined, width, options.batch_size, options.processes, found, per_node)
+def build_row(network: str, cluster: str, options: argparse.Namespace) -> dict[str, Any]:
+    """Return a table row that compares the planner's choice with all plans."""
+    meta_model, width = outline(ModelOptions(model=network))
+    cluster_spec = load_cluster(cluster)
+    per_node = max(options.tasks_per_node, -(-options.processes // cluster_spec.nodes.count))
+    job = Job(meta_model, width, options.batch_size, options.processes, cluster_spec, per_node)
     began = time.perf_counter()
     choice = choose(job)
-    took = time.perf_counter() - began
+    planning_seconds = time.perf_counter() - began
     times = {each.way: update_seconds(network, job, each.way) for each in candidates(job)}
-    best = min(times, key=lambda way: times[way])
-    chosen, whole = choice.best.way, next(way for way in times if way.sharing.ranks == 1)
+    best = min(times, key=lambda plan: times[plan])
+    chosen, data_parallel = choice.best.way, next(plan for plan in times if plan.sharing.ranks == 1)
     return {
         "network": network,
         "cluster": cluster,
@@ -86,31 +84,31 @@ def row(network: str, cluster: str, options: argparse.Namespace) -> dict[str, An
         "expected_ms": 1e3 * choice.best.seconds,
         "best": str(best),
         "best_ms": 1e3 * times[best],
-        "whole_ms": 1e3 * times[whole],
+        "whole_ms": 1e3 * times[data_parallel],
         "worst_ms": 1e3 * max(times.values()),
         "ratio": times[chosen] / times[best],
-        "choosing": took,
-        "ways": {str(way): seconds for way, seconds in times.items()},
+        "choosing": planning_seconds,
+        "ways": {str(plan): seconds for plan, seconds in times.items()},
     }
 
 
-def update_seconds(network: str, job: Job, way: Way) -> float:
-    """Virtual seconds of an update in a whole run."""
-    sharing = way.sharing
+def update_seconds(network: str, job: Job, plan: Way) -> float:
+    """Simulate a full run and return the virtual seconds per update."""
+    sharing = plan.sharing
     config = Config(
         model=ModelOptions(model=network),
         parallel=ParallelOptions(
             strategy="allreduce",
-            workers=way.replicas,
+            workers=plan.replicas,
             world="simulated",
             split=sharing.ranks,
             cut=sharing.cut,
             microbatches=sharing.microbatches,
         ),
-        training=TrainingOptions(epochs=2, batch_size=job.examples(way.replicas)),
+        training=TrainingOptions(epochs=2, batch_size=job.examples(plan.replicas)),
     )
     outputs = int(network.rpartition("-")[2])
-    run = resolve(config, dataset(job.width, outputs, STEPS * job.batch), 1)
+    run = resolve(config, make_dataset(job.width, outputs, STEPS * job.batch), 1)
     stage = make_stage(run, job.cluster, job.per_node)
     clock = Clock()
     TimingTrainer(run, backend=ClusterBackend(stage), display=clock).train()
@@ -119,18 +117,18 @@ def update_seconds(network: str, job: Job, way: Way) -> float:
 
 
 class Clock(Display):
-    """Notes at which virtual second each epoch ends."""
+    """Display that records the virtual time at the end of each epoch."""
 
     def __init__(self) -> None:
         self.ends: list[float] = []
 
     def on_epoch(self, epoch: Epoch) -> None:
-        """An epoch has ended; its "error" is the time."""
+        """Record the virtual time, which a timing-only run reports as the epoch's `error`."""
         self.ends.append(epoch.error)
 
 
-def dataset(width: int, classes: int, count: int) -> Dataset:
-    """One example so many times: nobody looks at it."""
+def make_dataset(width: int, classes: int, count: int) -> Dataset:
+    """Return a placeholder dataset that repeats one example `count` times. Its values are never used."""
     stored, labels = torch.zeros(1, width, dtype=torch.uint8), torch.arange(count) % classes
     examples = Examples(stored, labels, rows=torch.zeros(count, dtype=torch.int64))
     return Dataset("nothing", examples, examples, classes=classes)
@@ -138,12 +136,14 @@ def dataset(width: int, classes: int, count: int) -> Dataset:
 
 def _options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--networks", default=",".join(NETWORKS), help="as of `anabranch split`, with commas")
-    parser.add_argument("--clusters", default=CLUSTERS, help=f"(default: {CLUSTERS})")
-    parser.add_argument("--processes", type=int, default=8, help="(default: 8)")
-    parser.add_argument("--batch-size", type=int, default=800, help="examples of an update (default: 800)")
-    parser.add_argument("--tasks-per-node", type=int, default=1, help="at least (default: 1)")
-    parser.add_argument("--out", type=Path, help="a folder for the figures")
+    parser.add_argument(
+        "--networks", default=",".join(NETWORKS), help="Comma-separated models, as for `anabranch split`."
+    )
+    parser.add_argument("--clusters", default=CLUSTERS, help=f"Default: {CLUSTERS}.")
+    parser.add_argument("--processes", type=int, default=8, help="Default: 8.")
+    parser.add_argument("--batch-size", type=int, default=800, help="Examples per update. Default: 800.")
+    parser.add_argument("--tasks-per-node", type=int, default=1, help="Minimum processes per node. Default: 1.")
+    parser.add_argument("--out", type=Path, help="Directory for the results.")
     return parser.parse_args()
 
 

@@ -1,4 +1,4 @@
-"""Our BernoulliRBM, with scikit-learn's parameters; and with bfloat16 products, which scikit-learn's does not have."""
+"""Anabranch's BernoulliRBM with scikit-learn's parameters, and optionally with bfloat16 matmuls."""
 
 import torch
 

@@ -1,4 +1,4 @@
-"""scikit-learn's BernoulliRBM. `fit` is its own loop over batches; `partial_fit` would check every batch anew."""
+"""scikit-learn's BernoulliRBM, trained with `fit` because `partial_fit` would validate every batch again."""
 
 from sklearn.neural_network import BernoulliRBM
 

@@ -1,6 +1,7 @@
-"""rbms' Bernoulli RBM: the steps of its own training loop with `--training_type cd --no_center`, of either version.
+"""The Bernoulli RBM of rbms 0.5 or 0.6, trained with the steps of its loop for `--training_type cd --no_center`.
 
-Left out are its files, its progress bar, and (0.5.0, where it is no option) the gradient's normalisation to length 1.
+This script omits the package's file output, its progress bar and the normalization of the gradient to unit length,
+which is not optional in 0.5.0.
 """
 
 from types import SimpleNamespace
@@ -33,8 +34,8 @@ def prepare(settings: Settings) -> Train:
         )
         with torch.no_grad():
             for _ in range(epochs * steps):
-                drawn = torch.randperm(len(x))[: settings.batch_size]
-                update(params, x[drawn], importance[drawn], optimizer)
+                indices = torch.randperm(len(x))[: settings.batch_size]
+                update(params, x[indices], importance[indices], optimizer)
         parameters = {"weight": params.weight_matrix.t(), "visible_bias": params.vbias, "hidden_bias": params.hbias}
         return Trained(epochs * steps * settings.batch_size, {k: v.contiguous().numpy() for k, v in parameters.items()})
 
@@ -42,7 +43,7 @@ def prepare(settings: Settings) -> Train:
 
 
 def update(params: BBRBM, v: torch.Tensor, importance: torch.Tensor, optimizer: torch.optim.Optimizer) -> None:
-    """One step: the data, a chain that starts there, and the difference of their statistics."""
+    """Take one CD-1 step from the difference between the statistics of the data and of a chain started at the data."""
     optimizer.zero_grad(set_to_none=False)
     data = params.init_chains(num_samples=len(v), weights=importance, start_v=v)
     chains = params.init_chains(num_samples=len(v), weights=importance, start_v=v)

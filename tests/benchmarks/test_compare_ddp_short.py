@@ -1,4 +1,4 @@
-"""The benchmark against DistributedDataParallel, on few digits: everybody trains the same, whatever the time."""
+"""Smoke tests of the DistributedDataParallel benchmark on a small subset of MNIST."""
 
 import json
 import subprocess
@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-SCRIPT = Path(__file__).parent.parent.parent / "benchmarks" / "facing_ddp.py"
-NAMES = ["allreduce, MPI", "allreduce, Gloo", "DDP, Gloo", "DDP, our MPI back end", "two that never talk"]
+SCRIPT = Path(__file__).parent.parent.parent / "benchmarks" / "compare_ddp.py"
+NAMES = ["allreduce, MPI", "allreduce, Gloo", "DDP, Gloo", "DDP, Anabranch MPI backend", "no communication"]
 
 pytestmark = pytest.mark.benchmark
 
@@ -18,34 +18,34 @@ def run(*options: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run([sys.executable, str(SCRIPT), *options], capture_output=True, text=True, check=False)
 
 
-def test_all_contestants(tmp_path: Path) -> None:
+def test_all_candidates_run_and_reach_similar_losses(tmp_path: Path) -> None:
     done = run("--rounds", "2", "--seconds", "0.01", "--examples", "400", "--out", str(tmp_path))
     assert done.returncode == 0, done.stdout + done.stderr
-    assert (tmp_path / "facing_ddp.md").read_text().strip() in done.stdout
-    content: dict[str, Any] = json.loads((tmp_path / "facing_ddp.json").read_text())
+    assert (tmp_path / "compare_ddp.md").read_text().strip() in done.stdout
+    content: dict[str, Any] = json.loads((tmp_path / "compare_ddp.json").read_text())
     rows = content["rows"]
     assert [(row["network"], row["name"]) for row in rows] == [(net, name) for net in ("mlp", "cnn") for name in NAMES]
     for row in rows:
         assert row["failure"] is None
         assert len(row["rounds"]) == 2
         assert row["samples_per_second"] > 0
-        limit = {"DDP, Gloo": "of_ddp", "two that never talk": "of_alone"}.get(row["name"])
+        limit = {"DDP, Gloo": "of_ddp", "no communication": "of_alone"}.get(row["name"])
         assert limit is None or row[limit] == 1
     for network in ("mlp", "cnn"):
         mpi, gloo, ddp, *_ = (row["loss"] for row in rows if row["network"] == network)
         assert mpi == gloo
-        assert ddp == pytest.approx(mpi, rel=0.3)  # the same rule on the same digits, in another order
+        assert ddp == pytest.approx(mpi, rel=0.3)  # same optimizer and data, in a different order
 
 
 @pytest.mark.parametrize(
-    ("options", "said"),
+    ("options", "expected"),
     [
-        (["--networks", "mlp,rnn"], "not rnn"),
-        (["--examples", "100"], "a minibatch for each rank"),
-        (["--rounds", "0"], "a round"),
+        (["--networks", "mlp,rnn"], "--networks value rnn"),
+        (["--examples", "100"], "--examples must"),
+        (["--rounds", "0"], "must be positive"),
     ],
 )
-def test_what_cannot_be_run_is_refused(options: list[str], said: str) -> None:
+def test_invalid_options_exit_with_usage_error(options: list[str], expected: str) -> None:
     done = run(*options)
     assert done.returncode == 2
-    assert said in done.stderr
+    assert expected in done.stderr

@@ -1,7 +1,7 @@
-"""Two processes that train by torch's DistributedDataParallel, in a loop as one writes it for speed.
+"""Two-process training with torch's DistributedDataParallel, in a loop optimized for speed.
 
-Arguments: the back end, gloo or anabranch; the socket. The data are in memory as the network takes them, a batch is one
-indexing, the update is torch's fused one, and pictures have the channels of a pixel side by side, which is faster.
+Arguments: the backend (gloo or anabranch) and the socket address. The data is preloaded in the network's input format,
+each batch takes one indexing operation, the optimizer is fused, and images use the faster channels-last layout.
 """
 
 import sys
@@ -17,7 +17,6 @@ from harness.rank import Clock, Work, take_turns
 
 
 def main() -> None:
-    """Take turns."""
     backend, address = sys.argv[1:]
     if backend == "anabranch":
         import anabranch.distributed  # noqa: F401 # starts MPI
@@ -28,10 +27,10 @@ def main() -> None:
 
 
 def train(work: Work) -> dict[str, float]:
-    """A new network, on this rank's half of the digits."""
-    half, clock = digits(work.examples, dist.get_rank(), dist.get_world_size()).train, Clock()
-    everything = half.take(torch.arange(len(half)))
-    x, y = everything.x, everything.y
+    """Train a new network on this rank's half of the MNIST examples."""
+    shard, clock = digits(work.examples, dist.get_rank(), dist.get_world_size()).train, Clock()
+    examples = shard.take(torch.arange(len(shard)))
+    x, y = examples.x, examples.y
     assert y is not None
     network = build(work.network)
     if isinstance(unflatten := network[0], nn.Unflatten):  # once, instead of in every step

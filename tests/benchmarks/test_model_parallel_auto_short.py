@@ -1,4 +1,4 @@
-"""The benchmark of `--split auto` in a short form: virtual time, so that its figures are the same everywhere."""
+"""Smoke test of the `--model-parallel auto` benchmark. It uses virtual time, so results are reproducible."""
 
 import json
 import subprocess
@@ -12,12 +12,19 @@ ROOT = Path(__file__).parent.parent.parent
 pytestmark = pytest.mark.benchmark
 
 
-def test_the_choice_is_near_the_best(tmp_path: Path) -> None:
-    command = [sys.executable, str(ROOT / "benchmarks" / "split_auto.py"), "--out", str(tmp_path), "--processes", "6"]
+def test_chosen_plan_is_within_ten_percent_of_the_best(tmp_path: Path) -> None:
+    command = [
+        sys.executable,
+        str(ROOT / "benchmarks" / "model_parallel_auto.py"),
+        "--out",
+        str(tmp_path),
+        "--processes",
+        "6",
+    ]
     command += ["--networks", "mlp:64-30-10,mlp:64-1000-1000-10", "--clusters", "laptop,ethernet-1g"]
     done = subprocess.run([*command, "--tasks-per-node", "4"], capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
-    rows = json.loads((tmp_path / "split_auto.json").read_text())["rows"]
+    rows = json.loads((tmp_path / "model_parallel_auto.json").read_text())["rows"]
     assert len(rows) == 4
     for row in rows:
         assert 1 <= row["ratio"] < 1.1, row

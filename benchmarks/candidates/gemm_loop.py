@@ -1,4 +1,4 @@
-"""The matrix products of training steps and nothing else: those of CD-1 for two sizes, else of back-propagation."""
+"""Baseline that runs only the matmuls of a training step: CD-1 for two layer sizes, otherwise backpropagation."""
 
 import torch
 
@@ -13,7 +13,7 @@ def prepare(settings: Settings) -> Train:
     sizes, batch = settings.sizes, settings.batch_size
     products = contrastive_divergence(sizes[0], sizes[1], k=1) if len(sizes) == 2 else back_propagation(sizes)
     precision: Precision = "bf16-mixed" if settings.precision == "bf16-mixed" else "float32"
-    with using("torch"):  # any but plain: each product takes its fastest way
+    with using("torch"):  # Any backend except "plain" picks the fastest kernel for each matmul.
         run, steps = step(products, batch, precision), settings.examples // batch
 
     def train(epochs: int) -> Trained:

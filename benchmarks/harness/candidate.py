@@ -1,4 +1,4 @@
-"""A contestant as its process is seen from outside, and the rounds in which contestants take turns."""
+"""Controller for benchmark candidates that run in subprocesses and take turns."""
 
 import json
 import math
@@ -17,23 +17,23 @@ from anabranch.utils.cores import LoadWatch, disturbance
 from harness.worker import Settings
 
 PRECISIONS = ("float32", "bf16-mixed") if torch.ops.mkldnn._is_mkldnn_bf16_supported() else ("float32",)
-"""Without instructions for it, bfloat16 is ten times slower."""
+"""Precisions to benchmark. Without hardware support, bfloat16 is ten times slower and is skipped."""
 ROOT = Path(__file__).parent.parent
 THREAD_VARIABLES = ("OMP_NUM_THREADS", "MKL_NUM_THREADS", "OPENBLAS_NUM_THREADS", "NUMEXPR_NUM_THREADS")
-LAST_WORDS = 300  # characters of a failed contestant's log that are reported
+MAX_FAILURE_LENGTH = 300  # maximum length of a reported failure message
 
 
 @dataclass(frozen=True)
 class Entry:
-    """Who competes.
+    """Specification of one benchmark candidate.
 
     Attributes:
-        name: in the tables.
-        script: in `contestants/`.
-        settings: for its process.
-        python: the interpreter of its environment.
-        version: of the package.
-        note: what sets it apart from the others.
+        name: Label in the tables.
+        script: File name in `candidates/`.
+        settings: Training settings passed to the process.
+        python: Interpreter of the candidate's environment.
+        version: Version of the benchmarked package.
+        note: Description of how the candidate differs from the others.
     """
 
     name: str
@@ -44,43 +44,43 @@ class Entry:
     note: str = ""
 
 
-class Contestant:
-    """A process that trains when it is asked to. One that fails drops out, and `failure` says why.
+class Candidate:
+    """Subprocess that trains on request. If it fails, it is skipped from then on and `failure` holds the reason.
 
     Args:
-        entry: who it is.
-        cores: the processor cores that it is bound to.
-        folder: of its log.
+        entry: Specification of the candidate.
+        cores: CPU cores to pin the process to.
+        folder: Directory for the log file.
     """
 
     def __init__(self, entry: Entry, cores: Sequence[int], folder: Path) -> None:
         self.entry = entry
-        self.rates: list[float] = []  # examples a second, one a round
+        self.rates: list[float] = []  # examples per second in each round
         self.peak_memory_mb = 0.0
         self.failure: str | None = None
         self._epochs = 1
         self._log = folder / f"{entry.name}.log".replace(" ", "-")
-        self._process, self._replies = _started(entry, cores, self._log)
+        self._process, self._replies = _start_process(entry, cores, self._log)
         self._reply()
 
     def warm_up(self, seconds: float) -> None:
-        """Train for an epoch that does not count, and find how many a round of at least `seconds` has."""
+        """Train for one warm-up epoch, and compute how many epochs a round needs to last at least `seconds`."""
         reply = self.ask(epochs=1)
         if reply:
             self._epochs = max(1, math.ceil(seconds / reply["seconds"]))
 
     def round(self) -> None:
-        """Train a new model, and note how fast that was."""
+        """Train a new model and record the throughput."""
         reply = self.ask(epochs=self._epochs)
         if reply:
             self.rates.append(reply["examples"] / reply["seconds"])
 
     def ask(self, **request: Any) -> dict[str, Any] | None:
-        """The reply to a request; None of one that has dropped out."""
+        """Send a request and return the reply, or None if the process has failed."""
         if self.failure is not None:
             return None
         assert self._process.stdin is not None
-        with suppress(BrokenPipeError):  # there is no reply either
+        with suppress(BrokenPipeError):  # The missing reply reports the failure below.
             print(json.dumps(request), file=self._process.stdin, flush=True)
         reply = self._reply()
         if reply:
@@ -104,58 +104,54 @@ class Contestant:
             reply: dict[str, Any] = json.loads(line)
             return reply
         self._process.wait()
-        said = self._log.read_text(encoding="utf-8", errors="replace").strip().splitlines() or ["no message"]
-        self.failure = f"its process ended: {said[-1]}"[:LAST_WORDS]
+        log_lines = self._log.read_text(encoding="utf-8", errors="replace").strip().splitlines() or ["no message"]
+        self.failure = f"the process exited: {log_lines[-1]}"[:MAX_FAILURE_LENGTH]
         return None
 
 
 @contextmanager
-def contest(entries: Sequence[Entry], cores: Sequence[int], folder: Path) -> Iterator[list[Contestant]]:
-    """The contestants of `entries`, each started, and waiting, before the next one starts; all ended at the end."""
+def start_candidates(entries: Sequence[Entry], cores: Sequence[int], folder: Path) -> Iterator[list[Candidate]]:
+    """Start the candidates one at a time, yield them when all are ready, and stop them on exit."""
     with ExitStack() as stack:
-        stack.enter_context(others_told())
+        stack.enter_context(report_background_load())
         started = []
         for entry in entries:
-            started.append(Contestant(entry, cores, folder))
+            started.append(Candidate(entry, cores, folder))
             stack.callback(started[-1].close)
         yield started
 
 
 @contextmanager
-def others_told() -> Iterator[None]:
-    """Say at the end if other programs computed meanwhile."""
+def report_background_load() -> Iterator[None]:
+    """Print a note on exit if other programs used the CPU in the meantime."""
     watch = LoadWatch()
     yield
     if disturbed := disturbance(watch.share()):
         print(f"note: {disturbed}", flush=True)
 
 
-def compete(contestants: Sequence[Contestant], rounds: int, seconds: float) -> None:
-    """So many rounds, in each of which every contestant has its turn, after one turn of each that does not count."""
-    for contestant in contestants:
-        contestant.warm_up(seconds)
+def run_rounds(candidates: Sequence[Candidate], rounds: int, seconds: float) -> None:
+    """Run one warm-up round and `rounds` timed rounds, in which the candidates take turns."""
+    for candidate in candidates:
+        candidate.warm_up(seconds)
     for number in range(1, rounds + 1):
-        for contestant in contestants:
-            contestant.round()
-        rates = (f"{c.entry.name} {c.rates[-1]:,.0f}" for c in contestants if len(c.rates) == number)
+        for candidate in candidates:
+            candidate.round()
+        rates = (f"{c.entry.name} {c.rates[-1]:,.0f}" for c in candidates if len(c.rates) == number)
         print(f"round {number} of {rounds}, examples/s: {', '.join(rates)}", flush=True)
 
 
-def own_cores(count: int) -> list[int]:
-    """The last `count` of the processor cores that this process may use; the first ones have most of the interrupts.
-
-    Raises:
-        SystemExit: there are fewer.
-    """
+def pick_cores(count: int) -> list[int]:
+    """Return the last `count` CPU cores available to this process, because the first cores handle most interrupts."""
     free = sorted(os.sched_getaffinity(0))
     if count > len(free):
-        raise SystemExit(f"{count} cores are wanted, but this process may use {len(free)}: ask for fewer threads.")
+        raise SystemExit(f"{count} cores are required, but only {len(free)} are available. Use fewer threads.")
     return free[-count:]
 
 
 @contextmanager
-def bound_to(cores: Sequence[int]) -> Iterator[None]:
-    """Bind the processes that are started here to `cores`."""
+def pinned_to(cores: Sequence[int]) -> Iterator[None]:
+    """Pin the processes started inside this context to `cores`."""
     before = os.sched_getaffinity(0)
     os.sched_setaffinity(0, cores)
     try:
@@ -164,14 +160,14 @@ def bound_to(cores: Sequence[int]) -> Iterator[None]:
         os.sched_setaffinity(0, before)
 
 
-def _started(entry: Entry, cores: Sequence[int], log: Path) -> tuple["subprocess.Popen[str]", Any]:
+def _start_process(entry: Entry, cores: Sequence[int], log: Path) -> tuple["subprocess.Popen[str]", Any]:
     read, write = os.pipe()
     threads = {name: str(entry.settings.threads) for name in THREAD_VARIABLES}
-    # Where this process finds its packages, one of its own environment does, too.
-    found = os.environ.get("PYTHONPATH", "") if entry.python == sys.executable else ""
-    path = os.pathsep.join([str(ROOT), *filter(None, [found])])
-    arguments = [str(ROOT / "contestants" / entry.script), json.dumps(asdict(entry.settings)), str(write)]
-    with bound_to(cores), log.open("w", encoding="utf-8") as file:
+    # Only a process that uses the same interpreter inherits PYTHONPATH.
+    inherited = os.environ.get("PYTHONPATH", "") if entry.python == sys.executable else ""
+    path = os.pathsep.join([str(ROOT), *filter(None, [inherited])])
+    arguments = [str(ROOT / "candidates" / entry.script), json.dumps(asdict(entry.settings)), str(write)]
+    with pinned_to(cores), log.open("w", encoding="utf-8") as file:
         process = subprocess.Popen(
             [entry.python, *arguments],
             stdin=subprocess.PIPE,

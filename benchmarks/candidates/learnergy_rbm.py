@@ -1,4 +1,4 @@
-"""learnergy's RBM, by its `fit`, on tensors in memory (its examples convert an image for each example)."""
+"""learnergy's RBM, trained with `fit` on in-memory tensors to avoid the per-image conversion in its examples."""
 
 import numpy as np
 import torch
@@ -11,7 +11,7 @@ from harness.worker import Settings, Train, Trained, serve
 def prepare(settings: Settings) -> Train:
     torch.set_num_threads(settings.threads)
     x = torch.from_numpy(np.load(settings.data))
-    dataset = TensorDataset(x, torch.zeros(len(x)))  # fit wants labels, and ignores them
+    dataset = TensorDataset(x, torch.zeros(len(x)))  # fit requires labels but ignores them.
 
     def train(epochs: int) -> Trained:
         torch.manual_seed(settings.seed)
