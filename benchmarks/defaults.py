@@ -36,7 +36,8 @@ from harness import report
 
 TABLES = {"wine": datasets.load_wine, "iris": datasets.load_iris, "breast-cancer": datasets.load_breast_cancer}
 TOLERANCE, WARNED_TOLERANCE = 0.03, 0.10
-FEWER_WORKERS_WARNING = "as well"  # part of the warning that fewer workers would do as well
+FEWER_WORKERS_WARNING = "would train equally well"  # part of the warning that a run has too many workers
+WARNED = "told"  # key in runs.jsonl: whether the run printed that warning
 CASE = ("data", "model", "strategy", "workers", "others")
 
 
@@ -71,7 +72,7 @@ def run_case(case: dict[str, Any], folder: Path) -> dict[str, Any]:
         "code": code,
         "error": summary.get("test_error"),
         "example": 1 / examples,
-        "told": FEWER_WORKERS_WARNING in text,
+        WARNED: FEWER_WORKERS_WARNING in text,
         "last": last if code else "",
         "seconds": round(time.monotonic() - began, 1),
     }
@@ -93,7 +94,7 @@ def is_miss(result: dict[str, Any], serial_error: float) -> bool:
         return bool(result["code"] != 2)
     return bool(
         result["error"]
-        > serial_error + max(WARNED_TOLERANCE if result["told"] else TOLERANCE, 1.01 * result["example"])
+        > serial_error + max(WARNED_TOLERANCE if result[WARNED] else TOLERANCE, 1.01 * result["example"])
     )
 
 
@@ -111,7 +112,7 @@ def format_tables(results: Sequence[dict[str, Any]]) -> Iterator[str]:
         for other in same:
             columns[str(other["workers"])] = (str(other["workers"]), "")
             text = f"{100 * other['error']:.1f}" if other["code"] == 0 else "—" if other["code"] == 2 else "failed"
-            text += "*" * other["told"]
+            text += "*" * other[WARNED]
             text = f"**{text}**" if is_miss(other, serial_error) else text
             rows.setdefault(other["strategy"], {"strategy": other["strategy"]})[str(other["workers"])] = text
         yield report.table(list(rows.values()), columns)
@@ -142,7 +143,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
                 error = (
                     f"code {result['code']}: {result['last']}" if result["code"] else f"{100 * result['error']:.1f}%"
                 )
-                message = f"{_key(result)}: {error}{'*' * result['told']} ({result['seconds']} s)"
+                message = f"{_key(result)}: {error}{'*' * result[WARNED]} ({result['seconds']} s)"
                 print(message, file=sys.stderr, flush=True)
     runs = sorted(results.values(), key=_sort_key)
     serial_error = {(o["data"], o["model"]): o["error"] for o in runs if not o["workers"]}

@@ -122,9 +122,8 @@ def main() -> int:
     options = _options()
     signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))  # Exit cleanly to remove the hosts.
     machine = report.machine()
-    print(
-        f"{report.format_machine(machine)}\n{options.parameters:,} parameters, {options.parameters * ITEM_BYTES:,} bytes"
-    )
+    print(report.format_machine(machine))
+    print(f"{options.parameters:,} parameters, {options.parameters * ITEM_BYTES:,} bytes")
     settings = {name: value for name, value in vars(options).items() if name not in ("out", "rig")}
     content: dict[str, Any] = {"machine": machine, "settings": settings}
     runners: dict[str, Callable[[argparse.Namespace], dict[str, Any]]]

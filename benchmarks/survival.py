@@ -80,7 +80,11 @@ def run(extra_args: list[str], fault: tuple[float, int, int] | None = None) -> d
                 output.append(line)
                 if ": up to" in line and "began" not in row and fault:
                     timer.start()
-                events = {": up to": "again" if "found" in row else "began", " lost": "found", "restart": "restarted"}
+                events = {
+                    ": up to": "again" if "found" in row else "began",
+                    " failed": "found",
+                    "failed. Restart": "restarted",
+                }
                 for name in (name for marker, name in events.items() if marker in line):
                     row.setdefault(name, time.time())
         timer.cancel()

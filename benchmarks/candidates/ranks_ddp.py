@@ -47,7 +47,7 @@ def train(work: Work) -> dict[str, float]:
             optimizer.step()
             total += loss.detach()
         clock.epoch_ended(float(total) / len(batches))
-    return clock.figures(work.examples) if dist.get_rank() == 0 else {}
+    return clock.measurements(work.examples) if dist.get_rank() == 0 else {}
 
 
 if __name__ == "__main__":

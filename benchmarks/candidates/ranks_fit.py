@@ -35,7 +35,7 @@ def main() -> None:
             progress=False,
             on_epoch=lambda epoch: clock.epoch_ended(epoch.loss),
         )
-        return clock.figures(examples) if alone or own_rank() == 0 else {}
+        return clock.measurements(examples) if alone or own_rank() == 0 else {}
 
     take_turns(address, train)
 

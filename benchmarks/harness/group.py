@@ -145,7 +145,7 @@ def start_groups(specs: Sequence[GroupSpec]) -> Iterator[list[ProcessGroup]]:
         stack.enter_context(report_background_load())
         started = []
         for spec in specs:
-            folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="team-"))
+            folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="group-"))
             started.append(ProcessGroup(spec, Path(folder)))
             stack.callback(started[-1].close)
             print(f"{spec.name}: {started[-1].failure or 'ready'}", flush=True)

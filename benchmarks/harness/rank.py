@@ -38,7 +38,7 @@ class Clock:
         self.ends.append(time.perf_counter())
         self.losses.append(loss)
 
-    def figures(self, examples: int) -> dict[str, float]:
+    def measurements(self, examples: int) -> dict[str, float]:
         """Return the throughput after the warm-up epoch, given `examples` per epoch, and the first timed loss."""
         return {"rate": examples * (len(self.ends) - 1) / (self.ends[-1] - self.ends[0]), "loss": self.losses[1]}
 
