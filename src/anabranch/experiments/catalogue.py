@@ -1,4 +1,4 @@
-"""The papers whose experiments can be run, by their names on the command line."""
+"""Registry of the papers that `anabranch reproduce` can run, keyed by their command-line names."""
 
 from anabranch.experiments.paper import Paper
 from anabranch.experiments.papers.alowaisheq2015 import Alowaisheq2015

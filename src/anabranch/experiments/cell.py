@@ -1,4 +1,8 @@
-"""A cell of an experiment: one command of ours, with a folder of its own that says whether it was finished."""
+"""Experiment cells: single `anabranch` commands that run in subprocesses and store their results on disk.
+
+Each cell has a directory of its own, so an interrupted experiment can skip its finished cells. Cell processes are
+forked from a server that has already imported everything, so they start in milliseconds instead of seconds.
+"""
 
 import multiprocessing
 import os
@@ -24,50 +28,52 @@ from anabranch.training.resume import load_run_config
 from anabranch.training.run_directory import RunDirectory, SweepDirectory, read_json, unreadable_error
 from anabranch.utils.files import make_folder, write_json
 
-# A process for each cell, forked from one that has imported everything: it begins in milliseconds, not in seconds.
-
-
 ONE_CORE = dict.fromkeys(("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS"), "1")
-"""For each: matrix products of several processes would else fight for all cores."""
+"""Environment that limits a cell to one thread. Otherwise the matmuls of concurrent cells compete for all cores."""
 
 MODULE = "-m"
-"""As the first of a cell's arguments: the second names a module that runs in place of `anabranch`."""
+"""Marker for a cell's first argument: the second argument then names a module to run instead of `anabranch`."""
 
 PRELOADED = "anabranch.cli.preloaded"
-"""By its name, as `python -m anabranch` would be: an experiment is above the commands, and imports none."""
+"""Module that the fork server imports. It is named by a string because experiments must not import the CLI layer."""
 
 _context = multiprocessing.get_context("forkserver")
-_starting = threading.Lock()
+_start_lock = threading.Lock()
 
 
 class CellProcess:
-    """A command of ours in a process of its own, which does not outlive this one, and hears no Ctrl-C but through it.
+    """Subprocess that runs one `anabranch` command.
+
+    The subprocess stops when its parent exits. It does not receive the terminal's Ctrl-C directly.
 
     Args:
-        arguments: of `anabranch`.
-        said: the file for what it says on standard error; standard output is dropped.
-        failure: the file in which it records the class of the error that ends it.
+        arguments: Command-line arguments of `anabranch`.
+        stderr_path: File that receives standard error. Standard output is discarded.
+        failure: File in which the command records the class of the error that ends it.
     """
 
-    def __init__(self, arguments: Sequence[str], said: Path, failure: Path | None = None) -> None:
-        _start_server()
-        ours, self._alive = _context.Pipe(duplex=False)
-        self._said, self._ended = said, threading.Event()
+    def __init__(self, arguments: Sequence[str], stderr_path: Path, failure: Path | None = None) -> None:
+        _start_fork_server()
+        child_end, self._alive = _context.Pipe(duplex=False)
+        self._stderr_path, self._ended = stderr_path, threading.Event()
         environment = os.environ | ONE_CORE | {PAGES: "none", FAILURE_FILE: str(failure.absolute()) if failure else ""}
-        given = (list(arguments), environment, Path.cwd(), said.absolute(), ours)
-        self._process = _context.Process(target=_run, args=given, daemon=True)
-        with _without_main():
+        run_arguments = (list(arguments), environment, Path.cwd(), stderr_path.absolute(), child_end)
+        self._process = _context.Process(target=_run, args=run_arguments, daemon=True)
+        with _hide_main_module():
             self._process.start()
-        ours.close()
+        child_end.close()
 
     @property
     def pid(self) -> int:
-        """Of the process."""
+        """Process ID of the subprocess."""
         assert self._process.pid is not None  # it was started
         return self._process.pid
 
     def wait(self) -> int:
-        """Its exit code, or minus the signal that ended it. For one thread alone, which is the first to know."""
+        """Wait for the subprocess and return its exit code, or the negated number of the signal that killed it.
+
+        Only one thread may call this method. Other threads use `has_exited`.
+        """
         self._process.join()
         self._ended.set()
         self._alive.close()
@@ -75,33 +81,33 @@ class CellProcess:
         return 1 if code is None else code
 
     def ended(self, timeout: float) -> bool:
-        """Whether `wait` has returned, or does so within `timeout` seconds."""
+        """Return whether the subprocess has exited, waiting up to `timeout` seconds for `wait` to return."""
         return self._ended.wait(timeout)
 
     def said(self) -> str:
-        """On standard error."""
-        return self._said.read_text(encoding="utf-8", errors="replace") if self._said.exists() else ""
+        """Return the text that the subprocess has written to standard error."""
+        return self._stderr_path.read_text(encoding="utf-8", errors="replace") if self._stderr_path.exists() else ""
 
     def terminate(self) -> None:
-        """Ask it to stop at the end of an epoch."""
+        """Ask the subprocess to stop at the end of the current epoch."""
         if not self.ended(0):
             self._process.terminate()
 
     def hurry(self) -> None:
-        """Once it was asked to stop: not to wait for the end of an epoch, as a second Ctrl-C says."""
+        """Send SIGINT after `terminate`, so that the subprocess stops without finishing the epoch."""
         if not self.ended(0):
             os.kill(self.pid, signal.SIGINT)
 
     def kill(self) -> None:
-        """End it at once, without a word to what it has started."""
+        """Kill the subprocess immediately, without notifying its child processes."""
         if not self.ended(0):
             self._process.kill()
 
 
 @contextmanager
-def _without_main() -> Iterator[None]:
-    """Hide the main module: multiprocessing would run a user's script again in each cell, which needs none of it."""
-    with _starting:
+def _hide_main_module() -> Iterator[None]:
+    """Temporarily hide `__main__`, so that multiprocessing does not rerun the user's script in each subprocess."""
+    with _start_lock:
         main, stand_in = sys.modules["__main__"], ModuleType("__main__")
         vars(stand_in).update(vars(main), __spec__=None, __file__=None)  # other threads still find its names
         sys.modules["__main__"] = stand_in
@@ -111,37 +117,43 @@ def _without_main() -> Iterator[None]:
             sys.modules["__main__"] = main
 
 
-def _start_server() -> None:
-    """The process to fork from: libraries take their number of threads from the environment when they are imported."""
+def _start_fork_server() -> None:
+    """Start the fork server with one thread, because numerical libraries read their thread count at import time."""
     _context.set_forkserver_preload([PRELOADED])
-    before = {name: os.environ.get(name) for name in ONE_CORE}
+    saved_environment = {name: os.environ.get(name) for name in ONE_CORE}
     os.environ.update(ONE_CORE)
     try:
         forkserver.ensure_running()
     finally:
-        for name, value in before.items():
+        for name, value in saved_environment.items():
             if value is None:
                 del os.environ[name]
             else:
                 os.environ[name] = value
 
 
-def _run(arguments: list[str], environment: dict[str, str], here: Path, said: Path, parent: Connection) -> None:
-    """In the new process."""
-    os.setsid()  # the terminal's Ctrl-C must reach the experiment alone: a cell on MPI takes a second signal for haste
-    os.chdir(here)
+def _run(
+    arguments: list[str], environment: dict[str, str], working_directory: Path, stderr_path: Path, parent: Connection
+) -> None:
+    """Run the command in the forked subprocess, with the parent's environment and working directory."""
+    os.setsid()  # Ctrl-C must reach only the parent: an MPI run treats a second signal as a request to abort.
+    os.chdir(working_directory)
     os.environ.clear()
     os.environ.update(environment)
     null = os.open(os.devnull, os.O_RDWR)
-    for target, source in ((0, null), (1, null), (2, os.open(said, os.O_CREAT | os.O_WRONLY | os.O_TRUNC, 0o666))):
+    for target, source in (
+        (0, null),
+        (1, null),
+        (2, os.open(stderr_path, os.O_CREAT | os.O_WRONLY | os.O_TRUNC, 0o666)),
+    ):
         os.dup2(source, target)
-    threading.Thread(target=_end_with, args=(parent,), daemon=True).start()
+    threading.Thread(target=_exit_with_parent, args=(parent,), daemon=True).start()
     sys.argv = arguments[1:] if arguments[0] == MODULE else ["anabranch", *arguments]
     runpy.run_module(sys.argv[0], run_name="__main__")
 
 
-def _end_with(parent: Connection) -> None:
-    """Stop this process, as SIGTERM does, when the one that asked for it is gone: its end of the pipe closes then."""
+def _exit_with_parent(parent: Connection) -> None:
+    """Send SIGTERM to this process when the parent exits and thereby closes its end of the pipe."""
     try:
         parent.recv()
     except (EOFError, OSError):
@@ -149,22 +161,22 @@ def _end_with(parent: Connection) -> None:
 
 
 RESULT = "result.json"
-SAID = "said.txt"
-SPENT = "spent.json"
+STDERR_FILE = "said.txt"
+ELAPSED_FILE = "spent.json"
 FAILURE = "failure.txt"
-_RERUN = "delete its folder to run that cell anew."
+_RERUN = "Delete the directory of that run to repeat it."
 
 
 @dataclass(frozen=True)
 class Cell:
-    """A command, and what it is expected to cost.
+    """One run of an experiment: a command line and its expected cost.
 
     Attributes:
-        name: of its folder; no two cells of a paper have one name.
-        arguments: of `anabranch`, without `--out`.
-        cost: in any unit that is the same for all cells of a paper; it makes the time that is left.
-        alone: no other cell may run beside it, since its seconds are measured.
-        may_diverge: whether that is a result, and no failure.
+        name: Name of the cell's directory. It is unique within an experiment.
+        arguments: Command-line arguments of `anabranch`, without `--out`.
+        cost: Relative duration, in a unit shared by all cells of the experiment. Used to estimate the remaining time.
+        exclusive: Whether the cell must run with no other cell in parallel, because its wall time is measured.
+        may_diverge: Whether divergence counts as a result instead of a failure.
     """
 
     name: str
@@ -175,28 +187,29 @@ class Cell:
 
     @property
     def command(self) -> str:
-        """What a person would type."""
+        """Shell command that runs this cell."""
         return self.with_words(())
 
-    def with_words(self, more: Sequence[str]) -> str:
-        """The same with `more` words, for all that `start` takes them for."""
+    def with_words(self, extra_arguments: Sequence[str]) -> str:
+        """Return the shell command of this cell, with `extra_arguments` appended if the command accepts them."""
         if self.arguments[0] == MODULE:
             return shlex.join(["python", *self.arguments, "--out", self.name])
-        return shlex.join(["anabranch", *self.arguments, *(() if self.arguments[0] == "split" else more)])
+        return shlex.join(["anabranch", *self.arguments, *(() if self.arguments[0] == "split" else extra_arguments)])
 
 
 @dataclass(frozen=True)
 class Outcome:
-    """What a finished cell has found.
+    """Results of one finished experiment run. The fields are stored in `result.json`.
 
     Attributes:
-        seconds: that it took this machine, in all its parts, if it was broken off.
-        summary: of a run of `anabranch train`, as in its `summary.json`; empty for a simulation.
-        rows: of `anabranch simulate`, as in `sweep.json`, or of `anabranch split`, by its ranks; empty for a run.
-        epochs: by the number of workers of the run: the records of its epochs, of all tasks in order.
-        diverged: whether it ended so; it has nothing else then.
-        test_examples: that its errors are measured on, if that is known.
-        others: part of the cores' time that other programs had, while a cell that is measured alone ran.
+        seconds: Wall time of the run, including earlier interrupted attempts.
+        summary: Contents of `summary.json` for `anabranch train`. Empty for a simulation.
+        rows: Rows of `sweep.json` for `anabranch simulate`, or one row per rank count for `anabranch split`.
+            Empty for `anabranch train`.
+        epochs: Epoch records of all training phases in order, keyed by the number of workers.
+        diverged: Whether training diverged. A diverged run has no other results.
+        test_examples: Size of the test set, if known.
+        others: Fraction of CPU time that other programs used while an exclusive cell ran.
     """
 
     seconds: float
@@ -209,49 +222,47 @@ class Outcome:
 
     @property
     def likelihood(self) -> dict[str, Any]:
-        """Of its only run, as `summary.json` has it; empty where none was found."""
-        found = (self.rows[0] if len(self.rows) == 1 else self.summary).get("likelihood")
-        return found if found and found["log_likelihood"] is not None else {}
+        """Log-likelihood estimate of the run as stored in `summary.json`, or an empty dict if there is none."""
+        estimate = (self.rows[0] if len(self.rows) == 1 else self.summary).get("likelihood")
+        return estimate if estimate and estimate["log_likelihood"] is not None else {}
 
 
 def finished(cell: Cell, folder: Path) -> Outcome | None:
-    """The outcome of `cell` if it was finished in `folder` before."""
-    content = _result(cell, folder)
+    """Load the stored outcome of `cell` from `folder`, or return None if the cell has not finished."""
+    content = _read_result(cell, folder)
     if content is None:
         return None
     if content.pop("arguments") != list(cell.arguments):
-        place = folder / cell.name
-        raise UsageError(f"{place} holds another experiment's cell: give another --out, or delete that folder.")
+        cell_directory = folder / cell.name
+        raise UsageError(
+            f"{cell_directory} holds a run of a different experiment. Use another --out, or delete that directory."
+        )
     return Outcome(**content)
 
 
 def dtype_begun(cell: Cell, folder: Path) -> Precision | None:
-    """What the run of `cell` in `folder`, finished or not, trains in; None where none was begun.
-
-    Raises:
-        CheckpointError: its result cannot be read.
-        UsageError: its options cannot be read.
-    """
-    content, run = _result(cell, folder), RunDirectory(folder / cell.name / "run")
+    """Return the dtype with which `cell` was started in `folder`, or None if it has not been started."""
+    content, run = _read_result(cell, folder), RunDirectory(folder / cell.name / "run")
     if content is not None:
         return next((dtype for dtype in get_args(Precision) if dtype in content["arguments"]), None)
     return load_run_config(run).training.precision if run.config.exists() else None
 
 
-def start(cell: Cell, folder: Path, more: Sequence[str] = ()) -> CellProcess:
-    """Begin `cell` in `folder`, or go on with it where it was broken off.
+def start(cell: Cell, folder: Path, extra_arguments: Sequence[str] = ()) -> CellProcess:
+    """Start `cell` in `folder`, or resume it if it was interrupted.
 
-    `more` are words for a run that do not change what it finds: where its data are now, or under which rules it began.
+    `extra_arguments` are not part of the cell's stored identity. Examples are the current location of the data and
+    the set of defaults with which the run began.
     """
-    place = folder / cell.name
-    make_folder(place)
-    (place / FAILURE).unlink(missing_ok=True)  # of an earlier attempt
-    run = RunDirectory(place / "run")
+    cell_directory = folder / cell.name
+    make_folder(cell_directory)
+    (cell_directory / FAILURE).unlink(missing_ok=True)  # An earlier attempt may have left this file.
+    run = RunDirectory(cell_directory / "run")
     resumes = cell.arguments[0] == "train" and run.config.exists()
-    # Resumed with all its options, so that a run with others is refused.
-    more = () if cell.arguments[0] in ("split", MODULE) else more  # which read no data
-    arguments = [*cell.arguments, *more, "--resume" if resumes else "--out", str(run.path)]
-    return CellProcess(arguments, place / SAID, place / FAILURE)
+    # All options are passed on resume too, so that a stored run with different options is rejected.
+    extra_arguments = () if cell.arguments[0] in ("split", MODULE) else extra_arguments  # These commands read no data.
+    arguments = [*cell.arguments, *extra_arguments, "--resume" if resumes else "--out", str(run.path)]
+    return CellProcess(arguments, cell_directory / STDERR_FILE, cell_directory / FAILURE)
 
 
 def is_held(cell: Cell, folder: Path) -> bool:
@@ -260,46 +271,50 @@ def is_held(cell: Cell, folder: Path) -> bool:
     return any(run.is_locked() for run in (RunDirectory(path), *SweepDirectory(path).find_runs()))
 
 
-def conclude(cell: Cell, folder: Path, code: int, said: str, seconds: float, others: float = 0.0) -> Outcome:
-    """Read what an ended `cell` has found, and keep it.
+def conclude(cell: Cell, folder: Path, exit_code: int, stderr: str, seconds: float, others: float = 0.0) -> Outcome:
+    """Read the results of a cell whose process has exited, store them in `result.json` and return them.
 
-    Raises:
-        Interrupted: a signal had stopped it.
-        AnabranchError: it failed.
+    A cell that was stopped by a signal raises `Interrupted`, and a failed cell raises `AnabranchError`.
     """
-    place = folder / cell.name
-    seconds += _spent(place)
+    cell_directory = folder / cell.name
+    seconds += _read_previous_seconds(cell_directory)
     try:
-        _check_ended(cell, code, said, diverged=has_failed_with(place / FAILURE, DivergedError))
+        _check_exit_code(cell, exit_code, stderr, diverged=has_failed_with(cell_directory / FAILURE, DivergedError))
     except AnabranchError:
-        write_json(place / SPENT, seconds)
+        write_json(cell_directory / ELAPSED_FILE, seconds)
         raise
-    diverged = code != 0
+    diverged = exit_code != 0
     outcome = (
-        Outcome(seconds, diverged=True) if diverged else replace(_read_outcome(place / "run", seconds), others=others)
+        Outcome(seconds, diverged=True)
+        if diverged
+        else replace(_read_outcome(cell_directory / "run", seconds), others=others)
     )
-    write_json(place / RESULT, {"arguments": list(cell.arguments), **vars(outcome)})
-    (place / SPENT).unlink(missing_ok=True)
+    write_json(cell_directory / RESULT, {"arguments": list(cell.arguments), **vars(outcome)})
+    (cell_directory / ELAPSED_FILE).unlink(missing_ok=True)
     return outcome
 
 
-def _check_ended(cell: Cell, code: int, said: str, *, diverged: bool) -> None:
-    number = code - 128 if code > 128 else -code
-    if number in (signal.SIGINT, signal.SIGTERM):
-        raise Interrupted(number, f"{cell.name} was stopped")
-    if number == signal.SIGKILL:
-        raise AnabranchError(f"{cell.name} was killed (for want of memory?): start again, with fewer --jobs.")
-    if code and not (diverged and cell.may_diverge):
-        last = (said.strip().splitlines() or ["no message"])[-1].removeprefix("anabranch: ")
-        raise AnabranchError(f"{cell.name} failed with exit code {code} ({last}): its command was {cell.command}")
+def _check_exit_code(cell: Cell, exit_code: int, stderr: str, *, diverged: bool) -> None:
+    signal_number = exit_code - 128 if exit_code > 128 else -exit_code
+    if signal_number in (signal.SIGINT, signal.SIGTERM):
+        raise Interrupted(signal_number, f"Run {cell.name} was interrupted.")
+    if signal_number == signal.SIGKILL:
+        raise AnabranchError(
+            f"Run {cell.name} was killed, possibly because memory ran out. Run the command again with fewer --jobs."
+        )
+    if exit_code and not (diverged and cell.may_diverge):
+        last_line = (stderr.strip().splitlines() or ["no message"])[-1].removeprefix("anabranch: ")
+        raise AnabranchError(
+            f"Run {cell.name} failed with exit code {exit_code} ({last_line}). Its command was: {cell.command}"
+        )
 
 
-def _spent(place: Path) -> float:
+def _read_previous_seconds(cell_directory: Path) -> float:
     """Return the seconds of a cell's earlier, interrupted attempts."""
-    return float(read_json(place / SPENT, _RERUN) or 0.0)
+    return float(read_json(cell_directory / ELAPSED_FILE, _RERUN) or 0.0)
 
 
-def _result(cell: Cell, folder: Path) -> dict[str, Any] | None:
+def _read_result(cell: Cell, folder: Path) -> dict[str, Any] | None:
     content: dict[str, Any] | None = read_json(folder / cell.name / RESULT, _RERUN, keys=("arguments",))
     return content
 

@@ -1,4 +1,4 @@
-"""How a command tells the experiment that started it which error ended it. An exit code is too coarse for that.
+"""Reporting of a subprocess's error class to the experiment that started it. An exit code is too coarse for that.
 
 The experiment names a file in an environment variable, which MPI ranks inherit. The command line imports this module at
 start-up, so it must stay light.

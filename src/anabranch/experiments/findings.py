@@ -1,4 +1,4 @@
-"""What an experiment ends in: tables of the paper's figures beside ours, and curves; as data, and as Markdown."""
+"""Result tables and figures of a paper reproduction, with conversion to JSON and Markdown."""
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -6,23 +6,23 @@ from statistics import mean, stdev
 from typing import Any, TypeVar
 
 from anabranch.utils.charts import Axis, ChartSpec, Series
-from anabranch.utils.formatting import counted, markdown_table
+from anabranch.utils.formatting import markdown_table
 
-TEXTS = ("", "series", "how")  # heads of columns that hold no figures
+TEXTS = ("", "series", "note")  # Headers of the columns that hold text and are left-aligned.
 
 T = TypeVar("T")
 
 
 @dataclass(frozen=True)
 class Entry:
-    """One figure of the paper's, and ours; None where one of the two has none.
+    """One table row that compares a value from the paper with the reproduced values.
 
     Attributes:
-        label: of the row.
-        series: of the column, such as "sequential".
-        paper: its figure.
-        ours: all repetitions of ours.
-        note: how ours came about, such as "simulated".
+        label: Row label. An empty label continues the row above.
+        series: Name of the data series, such as "sequential".
+        paper: Value reported by the paper, or None if it reports none.
+        ours: Reproduced values, one per repetition. Empty if there are none.
+        note: Remark on how the values were obtained, such as "simulated".
     """
 
     label: str
@@ -33,31 +33,31 @@ class Entry:
 
     @property
     def mean(self) -> float | None:
-        """Of ours."""
+        """Mean of the reproduced values, or None if there are none."""
         return mean(self.ours) if self.ours else None
 
     @property
     def deviation(self) -> float | None:
-        """The standard deviation of ours; None of a single one."""
+        """Standard deviation of the reproduced values, or None if there are fewer than two."""
         return stdev(self.ours) if len(self.ours) > 1 else None
 
     @property
     def difference(self) -> float | None:
-        """Ours less the paper's."""
+        """Mean reproduced value minus the paper's value, or None if either is missing."""
         return None if self.mean is None or self.paper is None else self.mean - self.paper
 
 
 @dataclass(frozen=True)
 class Comparison:
-    """A table of the paper's, with ours.
+    """Table that compares a paper's values with the reproduced values.
 
     Attributes:
-        name: of the paper's, such as "Table 1".
-        title: what it shows.
-        unit: of all figures, such as "%" or "s".
-        entries: in the order of the rows.
-        digits: after the point.
-        source: what their figures are called, since some are not from the paper itself.
+        name: Short name, usually the one in the paper, such as "Table 1".
+        title: Description of the table's contents.
+        unit: Unit of all values, such as "%" or "s".
+        entries: Rows of the table, in order.
+        digits: Number of decimal places to show.
+        source: Name for the origin of the reference values, which is not always the paper itself.
     """
 
     name: str
@@ -68,42 +68,49 @@ class Comparison:
     source: str = "paper"
 
     def cells(self) -> tuple[list[str], list[list[str]]]:
-        """Heads and rows, as text."""
-        noted = any(entry.note for entry in self.entries)
-        heads = ["", "series", f"{self.source}, {self.unit}", f"ours, {self.unit}", "deviation", "runs", "difference"]
-        rows = [self._row(entry, noted=noted) for entry in self.entries]
-        return [*heads, "how"] if noted else heads, rows
+        """Return the column headers and the rows of the table as strings."""
+        with_notes = any(entry.note for entry in self.entries)
+        unit = "ratio" if self.unit == "times" else self.unit
+        headers = ["", "series", f"{self.source} ({unit})", f"ours ({unit})", "std", "runs", "diff"]
+        rows = [self._row(entry, with_notes=with_notes) for entry in self.entries]
+        return [*headers, "note"] if with_notes else headers, rows
 
     def as_data(self) -> dict[str, Any]:
-        """For `results.json`."""
+        """Convert the table to its form in `results.json`."""
         entries = [
             {
-                "label": one.label,
-                "series": one.series,
-                "paper": one.paper,
-                "ours": one.mean,
-                "deviation": one.deviation,
-                "runs": list(one.ours),
-                "difference": one.difference,
-                "note": one.note,
+                "label": entry.label,
+                "series": entry.series,
+                "paper": entry.paper,
+                "ours": entry.mean,
+                "deviation": entry.deviation,
+                "runs": list(entry.ours),
+                "difference": entry.difference,
+                "note": entry.note,
             }
-            for one in self.entries
+            for entry in self.entries
         ]
         source = {} if self.source == Comparison.source else {"source": self.source}
         return {"name": self.name, "title": self.title, "unit": self.unit, "entries": entries, **source}
 
-    def _row(self, one: Entry, *, noted: bool) -> list[str]:
-        def shown(value: float | None, sign: str = "") -> str:
+    def _row(self, entry: Entry, *, with_notes: bool) -> list[str]:
+        def format_number(value: float | None, sign: str = "") -> str:
             return "" if value is None else f"{value:{sign}z.{self.digits}f}"
 
-        row = [one.label, one.series, shown(one.paper), shown(one.mean), shown(one.deviation)]
-        row += [str(len(one.ours)) if one.ours else "", shown(one.difference, "+")]
-        return [*row, one.note] if noted else row
+        row = [
+            entry.label,
+            entry.series,
+            format_number(entry.paper),
+            format_number(entry.mean),
+            format_number(entry.deviation),
+        ]
+        row += [str(len(entry.ours)) if entry.ours else "", format_number(entry.difference, "+")]
+        return [*row, entry.note] if with_notes else row
 
 
 @dataclass(frozen=True)
 class Picture:
-    """A figure of the paper's, drawn with ours: `name` such as "figure-1", panels side by side."""
+    """Figure of a paper reproduction, with one or more charts side by side. `name` is the stem of its file name."""
 
     name: str
     title: str
@@ -136,7 +143,7 @@ def chart_from_json(panel: Mapping[str, Any]) -> ChartSpec:
 
 @dataclass(frozen=True)
 class Findings:
-    """All that an experiment has found."""
+    """Tables, figures and notes that a paper reproduction produces."""
 
     tables: tuple[Comparison, ...]
     pictures: tuple[Picture, ...]
@@ -144,45 +151,59 @@ class Findings:
 
 
 def markdown(table: Comparison) -> str:
-    """The table as Markdown."""
-    heads, rows = table.cells()
-    return f"**{table.name}.** {table.title}\n\n{markdown_table(heads, rows, TEXTS)}"
+    """Format a result table and its caption as Markdown."""
+    headers, rows = table.cells()
+    return f"**{table.name}.** {table.title}\n\n{markdown_table(headers, rows, TEXTS)}"
 
 
-def answer(found: Findings) -> list[str]:
-    """How far ours are from the paper's figures: a line for each table that has both, since their units differ."""
-    lines = []
-    for table in found.tables:
-        if gaps := [abs(one.difference) for one in table.entries if one.difference is not None]:
-            gap = f"{max(gaps):.{table.digits}f} {'points' if table.unit == '%' else table.unit}".rstrip()
-            lines.append(
-                f"{table.name}: ours differ from the {table.source} by up to {gap} ({counted(len(gaps), 'figure')})."
-            )
-    return lines or ["The paper prints no figures for these runs: the tables show ours."]
+def answer(findings: Findings) -> list[str]:
+    """Return one line per table that names the row with the largest difference from the paper.
+
+    Tables are summarized separately because their units differ. Tables without reference values are skipped.
+    """
+    lines = [line for table in findings.tables if (line := _describe_largest_difference(table))]
+    if not lines:
+        return ["There are no published values to compare these results with."]
+    return ["Largest difference from the published values in each table:", *lines]
+
+
+def _describe_largest_difference(table: Comparison) -> str:
+    label, rows = "", []
+    for entry in table.entries:
+        label = entry.label or label
+        if entry.difference is not None:
+            rows.append((abs(entry.difference), label, entry))
+    if not rows:
+        return ""
+    _, label, entry = max(rows, key=lambda row: row[0])
+    template = {"%": "{}%", "times": "{}x", "place": "place {}", "power": "{}"}.get(table.unit, f"{{}} {table.unit}")
+    ours, paper = (template.format(f"{value:.{table.digits}f}").strip() for value in (entry.mean, entry.paper))
+    row_name = ", ".join(filter(None, (label, entry.series)))
+    return f"  {table.name}: ours {ours}, {table.source} {paper} ({row_name})"
 
 
 def averages(groups: Sequence[Sequence[float]]) -> tuple[tuple[float, ...], tuple[float, ...]]:
-    """Means, and standard deviations (0 of a single one), of groups of repetitions."""
+    """Return the mean and the standard deviation of each group. A group with one value has deviation 0."""
     return tuple(map(mean, groups)), tuple(stdev(group) if len(group) > 1 else 0.0 for group in groups)
 
 
 class NotYet(KeyError):
-    """A run is not finished, or a table is not whole."""
+    """Error raised when a run or table is looked up before it is available."""
 
 
 class Known(dict[str, T]):
-    """By name, what there is so far; the lack of anything else is no mistake."""
+    """Dict of the results available so far. A missing key raises `ResultPendingError`."""
 
     def __missing__(self, name: str) -> T:
         raise NotYet(name)
 
 
-def whole(*parts: Callable[[], Sequence[T]]) -> list[T]:
-    """All that the `parts` make, but for those that look for what is `NotYet` there."""
-    found: list[T] = []
-    for part in parts:
+def whole(*builders: Callable[[], Sequence[T]]) -> list[T]:
+    """Call each builder and concatenate the results, skipping builders that need an unfinished run."""
+    results: list[T] = []
+    for builder in builders:
         try:
-            found += part()
+            results += builder()
         except NotYet:
             continue
-    return found
+    return results

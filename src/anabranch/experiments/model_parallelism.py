@@ -1,4 +1,4 @@
-"""One network on several ranks, as papers measured it: the cell that times a step, and what the ranks gain."""
+"""Model-parallel scaling benchmarks for paper reproductions: step times and speed-ups by number of ranks."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -11,18 +11,18 @@ from anabranch.utils.formatting import counted
 
 @dataclass(frozen=True)
 class Shared:
-    """A network whose step is timed in virtual time on some numbers of ranks: `anabranch split`.
+    """Network whose training step `anabranch split` times on a simulated cluster for several rank counts.
 
     Attributes:
-        name: in tables and pictures.
-        folder: of its cell.
-        model: as of `--model`.
-        where: the cluster, and how many ranks each of its nodes has.
-        ranks: how many share it, from 1 on.
-        unit: what a rank is, such as "machine".
-        cost: of the cell, as of `Cell`.
-        paper: speed-ups that the paper has, by ranks.
-        said: what else it says of them, by ranks.
+        name: Display name in tables and figures.
+        folder: Name of the cell's directory.
+        model: Value of `--model`.
+        cluster_arguments: Command-line arguments that select the cluster and the ranks per node.
+        ranks: Rank counts to time, starting with 1.
+        unit: Noun for a rank in row labels, such as "machine".
+        cost: Relative duration of the cell. See `Cell.cost`.
+        paper: Speed-ups reported by the paper, keyed by rank count.
+        paper_remarks: Qualitative statements of the paper, keyed by rank count.
     """
 
     name: str
@@ -37,29 +37,29 @@ class Shared:
 
     @property
     def cell(self) -> Cell:
-        """All numbers of ranks."""
+        """Experiment cell that times the network at every rank count."""
         counts = ",".join(map(str, self.ranks))
         return Cell(self.folder, ("split", "--model", self.model, *self.where, "--ranks", counts), self.cost)
 
     def entries(self, outcomes: Mapping[str, Outcome]) -> list[Entry]:
-        """A row for each number of ranks but one, which all are compared with."""
+        """Return a table row with the speed-up for each rank count above 1."""
         return [
             Entry(
                 counted(ranks, self.unit),
                 self.name,
                 self.paper.get(ranks),
                 (speed_up,),
-                f"simulated; the paper: {self.said[ranks]}" if ranks in self.said else "simulated",
+                f"simulated; paper: {self.said[ranks]}" if ranks in self.said else "simulated",
             )
             for ranks, speed_up in self._speed_ups(outcomes).items()
             if ranks > 1
         ]
 
     def lines(self, outcomes: Mapping[str, Outcome]) -> list[Series]:
-        """Speed-up against ranks: the paper's, if it has any, and ours."""
-        found = self._speed_ups(outcomes)
+        """Return the curves of speed-up against rank count: the paper's, if there is one, and the reproduced one."""
+        speed_ups = self._speed_ups(outcomes)
         paper = Series(f"{self.name}, paper", tuple(self.paper), tuple(self.paper.values()), reference=True)
-        return [*[paper] * bool(self.paper), Series(self.name, tuple(found), tuple(found.values()))]
+        return [*[paper] * bool(self.paper), Series(self.name, tuple(speed_ups), tuple(speed_ups.values()))]
 
     def _speed_ups(self, outcomes: Mapping[str, Outcome]) -> dict[int, float]:
         return {row["ranks"]: row["speed_up"] for row in outcomes[self.folder].rows}

@@ -1,10 +1,12 @@
-"""What a command ends with: tables in the terminal, and a page."""
+"""Final output of experiment commands: terminal tables and the HTML report."""
 
 from collections.abc import Container, Iterable
 from pathlib import Path
 from typing import Any
 
 from rich.box import SIMPLE_HEAD
+from rich.cells import cell_len
+from rich.console import Console, ConsoleOptions, RenderResult
 from rich.table import Table
 from rich.text import Text
 
@@ -21,26 +23,56 @@ def write_page(folder: Path) -> None:
     """
     if not wanted():
         return
-    from anabranch.experiments.report.draw import PAGE, draw  # templates and images: not needed before
+    from anabranch.experiments.report.draw import PAGE, draw  # Imported late because it is slow to load.
 
     try:
         draw(folder)
     except AnabranchError as error:
-        logger.info(f"  no {PAGE}: {error}")
-    except Exception as error:  # a bug of ours must not make a failure of a run that has ended well
-        logger.info(f"  no {PAGE}: unforeseen {type(error).__name__}; see it with  anabranch report {quoted(folder)}")
+        logger.info(f"  Could not write {PAGE}: {error}")
+    except Exception as error:  # A bug in the report must not turn a successful run into a failure.
+        logger.info(
+            f"  Could not write {PAGE}: unexpected {type(error).__name__}. "
+            f"For details, run: anabranch report {quoted(folder)}"
+        )
     else:
         logger.info(f"  {PAGE} (open it in a browser)")
 
 
-def text_table(heads: Iterable[str], rows: Iterable[Iterable[str]], left: Container[str], **look: Any) -> Table:
-    """A table whose cells are shown as they are: texts under the heads that are `left`, figures under the others.
+class _WordWrappedTable(Table):
+    """Table that fits the terminal by wrapping between words. Rich narrows columns evenly, which cuts words."""
 
-    `look` is as of `rich.table.Table`.
+    def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
+        widths, longest_words = [], []
+        for column in self.columns:
+            column.max_width = None
+            lines = "\n".join(map(str, (column.header, *column.cells))).split("\n")
+            widths.append(max(map(cell_len, lines)))
+            longest_words.append(max((cell_len(word) for line in lines for word in line.split()), default=0))
+        excess = console.measure(self, options=options.update_width(10_000)).maximum - options.max_width
+        for _ in range(excess):
+            slack = [width - longest for width, longest in zip(widths, longest_words, strict=True)]
+            if not any(slack):
+                break
+            index = slack.index(max(slack))
+            widths[index] -= 1
+            self.columns[index].max_width = widths[index]
+        return super().__rich_console__(console, options)
+
+
+def text_table(
+    headers: Iterable[str], rows: Iterable[Iterable[str]], left: Container[str], **table_options: Any
+) -> Table:
+    """Build a terminal table that shows its cells verbatim, without interpreting markup.
+
+    Args:
+        headers: Column headers.
+        rows: Cell text, row by row.
+        left: Headers of the left-aligned columns. All other columns are right-aligned.
+        **table_options: Keyword arguments for `rich.table.Table`.
     """
-    table = Table(box=SIMPLE_HEAD, **look)
-    for head in heads:
-        table.add_column(head, justify="left" if head in left else "right")
+    table = _WordWrappedTable(box=SIMPLE_HEAD, **({"pad_edge": False, "collapse_padding": True} | table_options))
+    for header in headers:
+        table.add_column(header, justify="left" if header in left else "right", overflow="fold")
     for row in rows:
         table.add_row(*(Text(visible(cell)) for cell in row))
     return table

@@ -1,4 +1,4 @@
-"""What the file of a paper says: which runs make up its experiment, and what they come to."""
+"""The `Paper` protocol, and the settings that are resolved once before a paper's experiment starts."""
 
 import subprocess
 import sys
@@ -21,12 +21,12 @@ from anabranch.utils.launch import find_mpirun, mpirun_command
 from anabranch.utils.status import logger
 
 AS_EVER = ("--steps", "plain")
-"""What papers' runs leave open was chosen with their figures."""
+"""Arguments added to each run of a paper. The published results were obtained with the plain defaults."""
 
 
 @dataclass(frozen=True)
 class Repeats:
-    """How often an experiment does the same: `count` times, each with another of `what`, such as "networks"."""
+    """Number of repetitions of an experiment, and a plural noun for the thing that varies, such as "seeds"."""
 
     count: int
     what: str
@@ -34,13 +34,13 @@ class Repeats:
 
 @dataclass(frozen=True)
 class Scope:
-    """What a user asks of an experiment.
+    """User settings that select how much of a paper's experiment is run.
 
     Attributes:
-        quick: the shorter form.
-        repeats: of every figure; None for as many as that form has.
-        dtype: of the training, where the paper does not fix it.
-        measured: two workers are timed on this machine's MPI, too, beside all that is simulated.
+        quick: Whether to run the shortened version.
+        repeats: Number of repetitions of each result. None selects the default of the full or quick version.
+        dtype: Training precision, unless the experiment fixes it.
+        measured: Whether to also time two workers with MPI on this machine, in addition to the simulations.
     """
 
     quick: bool = False
@@ -50,55 +50,49 @@ class Scope:
 
 
 class Paper(Protocol):
-    """An experiment. Its cells are data, so that they can be listed, costed and resumed."""
+    """Experiment of a published paper. Its runs are described as data, so they can be listed, costed and resumed."""
 
     @property
     def title(self) -> str:
-        """Authors, year and title."""
+        """Authors, year and title of the paper."""
         ...
 
     @property
     def cuts(self) -> tuple[str, ...]:
-        """What the quick form leaves out, in sentences."""
+        """Descriptions of how the quick version differs from the full experiment."""
         ...
 
     @property
     def repeats(self) -> Repeats | None:
-        """Of the full form; None where nothing is repeated."""
+        """Repetitions in the full experiment, or None if no run is repeated."""
         ...
 
     @property
     def fixed_dtype(self) -> Precision | None:
-        """In which all its runs train; None where the scope's is followed."""
+        """Precision that all runs use, or None if they use `Scope.dtype`."""
         ...
 
     def cells(self, scope: Scope) -> list[Cell]:
-        """All runs."""
+        """Return all runs of the experiment for `scope`."""
         ...
 
     def findings(self, outcomes: Mapping[str, Outcome], scope: Scope) -> Findings:
-        """Tables and figures, from the outcomes of all cells of that `scope` by their names.
+        """Build the result tables and figures from `outcomes`, which maps cell names to their results.
 
-        Of `partial.Known` outcomes, those that lack none.
+        If `outcomes` is a `PartialResults`, tables and figures that need an unfinished run are omitted.
         """
         ...
-
-
-# What a user leaves open, decided once and before any cell.
-#
-# Left to the cells, two of one table were seen to differ in their arithmetic: `auto` is measured, and the machine was
-# busy.
 
 
 World = Literal["auto", "simulated", "mpi"]
 
 
 def why_unmeasured(world: World) -> str:
-    """Why nothing is to be measured on MPI; empty where it is."""
+    """Return the reason why no run will be timed with MPI, or an empty string if MPI will be used."""
     if world == "simulated":
-        return "--world simulated"
+        return "--backend simulated"
     if world == "auto" and cores() < 2:
-        return "one core cannot show what two workers gain"
+        return "timing two workers needs at least two cores"
     try:
         try_mpi()
     except UsageError as error:
@@ -108,55 +102,59 @@ def why_unmeasured(world: World) -> str:
     return ""
 
 
-def with_dtype(scope: Scope, asked: Arithmetic, paper: Paper, folder: Path) -> Scope:
-    """`scope` with `asked`; or, where that is auto, with what the cells in `folder` have, else what suits this machine.
+def with_dtype(scope: Scope, requested: Arithmetic, paper: Paper, folder: Path) -> Scope:
+    """Return `scope` with the requested dtype, resolving "auto" once for all runs.
 
-    Raises:
-        CheckpointError, UsageError: a cell that is there cannot be read.
+    "auto" selects the dtype of the runs already in `folder`, or else the one that suits this machine. Runs must not
+    resolve it themselves: the choice depends on a timing, so on a busy machine the rows of one table could differ.
     """
-    if asked != "auto":
-        return replace(scope, dtype=asked)
-    if kept := _dtype_in(folder, paper, scope):
-        logger.info(f"dtype auto: {kept}, as in the runs that are there")
-        return replace(scope, dtype=kept)
-    torch.set_num_threads(1)  # as every cell has
-    return replace(scope, dtype=decided(asked))
+    if requested != "auto":
+        return replace(scope, dtype=requested)
+    if stored_dtype := _find_stored_dtype(folder, paper, scope):
+        logger.info(f"--dtype auto: using {stored_dtype} to match the existing runs.")
+        return replace(scope, dtype=stored_dtype)
+    torch.set_num_threads(1)  # Every cell runs on one thread.
+    return replace(scope, dtype=decided(requested))
 
 
-def _dtype_in(folder: Path, paper: Paper, scope: Scope) -> Precision | None:
-    """What the first run in `folder` that follows a scope's dtype was begun with."""
-    return next((dtype for cell in _following(paper, scope) if (dtype := dtype_begun(cell, folder))), None)
+def _find_stored_dtype(folder: Path, paper: Paper, scope: Scope) -> Precision | None:
+    """Return the dtype of the first started run in `folder` that depends on `Scope.dtype`, or None."""
+    return next(
+        (dtype for cell in _list_dtype_dependent_cells(paper, scope) if (dtype := dtype_begun(cell, folder))), None
+    )
 
 
-def _following(paper: Paper, scope: Scope) -> list[Cell]:
-    one, other = (paper.cells(replace(scope, dtype=dtype)) for dtype in ("float32", "float64"))
-    return [cell for cell, changed in zip(one, other, strict=True) if cell != changed]
+def _list_dtype_dependent_cells(paper: Paper, scope: Scope) -> list[Cell]:
+    float32_cells, float64_cells = (paper.cells(replace(scope, dtype=dtype)) for dtype in ("float32", "float64"))
+    return [cell for cell, changed in zip(float32_cells, float64_cells, strict=True) if cell != changed]
 
 
-PATIENCE_SECONDS = 60.0  # for two ranks that take half a second where nothing is wrong
+MPI_TIMEOUT_SECONDS = 60.0  # A working MPI starts two ranks in about half a second.
 
-_LOAD = "import mpi4py; mpi4py.rc.initialize = False; import mpi4py.MPI"
-_MEET = "from mpi4py import MPI; raise SystemExit(MPI.COMM_WORLD.Get_size() != 2)"
+_LOAD_MPI = "import mpi4py; mpi4py.rc.initialize = False; import mpi4py.MPI"
+_CHECK_WORLD_SIZE = "from mpi4py import MPI; raise SystemExit(MPI.COMM_WORLD.Get_size() != 2)"
 
 
 def try_mpi() -> None:
-    """Start two ranks that do nothing but meet."""
+    """Raise `UsageError` unless two MPI ranks can be started and join the same communicator."""
     mpirun = find_mpirun()
-    if not _succeeds([sys.executable, "-c", _LOAD]):
+    if not _succeeds([sys.executable, "-c", _LOAD_MPI]):
         raise no_mpi_library()
-    with tempfile.TemporaryDirectory(prefix="anabranch-") as private:
-        command = [*mpirun_command(mpirun, 2, private), sys.executable, "-c", _MEET]
+    with tempfile.TemporaryDirectory(prefix="anabranch-") as temp_directory:
+        command = [*mpirun_command(mpirun, 2, temp_directory), sys.executable, "-c", _CHECK_WORLD_SIZE]
         if not _succeeds(command):
             raise UsageError(
-                f"two ranks started with {mpirun} did not meet: if  {mpirun} -n 2 hostname  works, set MPI4PY_LIBMPI "
-                "to the libmpi.so of that mpirun."
+                f"Two MPI ranks started with {mpirun} could not connect to each other. If `{mpirun} -n 2 hostname` "
+                "works, set MPI4PY_LIBMPI to the libmpi.so that belongs to that mpirun."
             )
 
 
 def _succeeds(command: Sequence[str]) -> bool:
     quiet = subprocess.DEVNULL
     try:
-        ended = subprocess.run(command, stdin=quiet, stdout=quiet, stderr=quiet, timeout=PATIENCE_SECONDS, check=False)
+        process = subprocess.run(
+            command, stdin=quiet, stdout=quiet, stderr=quiet, timeout=MPI_TIMEOUT_SECONDS, check=False
+        )
     except subprocess.TimeoutExpired:
         return False
-    return ended.returncode == 0
+    return process.returncode == 0

@@ -17,13 +17,13 @@ from anabranch.utils.signals import StopFlag
 
 @dataclasses.dataclass(frozen=True)
 class Reproduction:
-    """The experiment of a paper in an output folder.
+    """Experiment of a paper, bound to an output directory.
 
     Attributes:
-        paper: the paper.
-        scope: how much of its experiment is run.
-        folder: holds the results, and the runs in `cells`.
-        unmeasured: why nothing is measured on MPI; empty if MPI is used.
+        paper: Experiment to run.
+        scope: Settings that select how much of the experiment is run.
+        folder: Output directory. The individual runs are stored in its `cells` subdirectory.
+        mpi_skip_reason: Reason why no run is timed with MPI. Empty if MPI is used.
     """
 
     paper: Paper
@@ -46,11 +46,11 @@ class Reproduction:
         return Known({cell.name: outcome for cell in self.cells if (outcome := finished(cell, self.folder / "cells"))})
 
     def make_findings(self, outcomes: Mapping[str, Outcome]) -> Findings:
-        """Return the tables, charts and notes that `outcomes` are sufficient for."""
+        """Return the tables, charts and notes that can be built from `outcomes`."""
         findings = self.paper.findings(outcomes, self.scope)
         if not self.unmeasured:
             return findings
-        note = f"Nothing was measured on MPI ({self.unmeasured})."
+        note = f"No runs were timed with MPI ({self.unmeasured})."
         return dataclasses.replace(findings, notes=(*findings.notes, note))
 
     def write(self, outcomes: Mapping[str, Outcome], findings: Findings) -> None:

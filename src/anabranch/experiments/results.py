@@ -18,7 +18,7 @@ NAME = "results.json"
 
 
 def left_out(paper: Paper, scope: Scope) -> list[str]:
-    """List what `scope` omits from the full experiment."""
+    """Return descriptions of how `scope` shortens the paper's full experiment."""
     if scope.quick:
         return list(paper.cuts)
     all_repeats = paper.repeats
@@ -31,17 +31,20 @@ def write_results(
     folder: Path, paper: Paper, scope: Scope, cells: Sequence[Cell], outcomes: Mapping[str, Outcome], findings: Findings
 ) -> None:
     """Write the findings into `folder`. Cells without an outcome are listed as missing."""
-    cuts, missing = left_out(paper, scope), [cell.name for cell in cells if cell.name not in outcomes]
+    omissions, missing = left_out(paper, scope), [cell.name for cell in cells if cell.name not in outcomes]
     done = [cell for cell in cells if cell.name in outcomes]
     if missing:
-        lack = f"Not finished: {len(missing)} of {counted(len(cells), 'run')} are missing, and what needs them."
-        findings = dataclasses.replace(findings, notes=(lack, *findings.notes))
+        incomplete_note = (
+            f"Incomplete: {len(missing)} of {counted(len(cells), 'run')} did not finish. "
+            "Tables and figures that need them are omitted."
+        )
+        findings = dataclasses.replace(findings, notes=(incomplete_note, *findings.notes))
     content: dict[str, Any] = {
         "paper": paper.title,
         "quick": scope.quick,
         "repeats": scope.repeats,
         "measured": scope.measured,
-        "left_out": cuts,
+        "left_out": omissions,
         "missing": missing,
         "environment": environment(),
         "notes": list(findings.notes),
@@ -54,7 +57,7 @@ def write_results(
     }
     write_json(folder / NAME, json.loads(json.dumps(content)))
     text = [f"# {paper.title}\n"]
-    text += [f"Shorter than the full form: {'; '.join(cuts)}.\n"] if cuts else []
+    text += [f"Shortened experiment: {'; '.join(omissions)}.\n"] if omissions else []
     text += [markdown(table) for table in findings.tables]
     text += [f"![{picture.title}]({picture.name}.svg)\n" for picture in findings.pictures]
     text += [f"- {note}" for note in findings.notes]

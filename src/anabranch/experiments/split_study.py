@@ -32,32 +32,32 @@ Row = dict[str, Any]
 HEADINGS = (
     "ranks",
     "time/\nstep",
-    "speed\n-up",
+    "speed-up",
     "weights/\nrank",
     "MB sent/\nstep",
-    "com-\nputing",
-    "wait-\ning",
-    "commun-\nicating",
+    "compute",
+    "wait",
+    "comm.",
 )
 
 
-def rank_row(found: StepTime, first: StepTime) -> Row:
-    """The figures of one number of ranks that share a network, beside the first."""
+def rank_row(timing: StepTime, baseline: StepTime) -> Row:
+    """Return the result row for one rank count, with the speed-up relative to `baseline`."""
     return {
-        "ranks": found.sharing.ranks,
-        "cut": found.sharing.cut,
-        "microbatches": found.sharing.microbatches,
-        "recompute": found.sharing.recompute,
-        "seconds": found.seconds,
-        "speed_up": first.seconds / found.seconds,
-        "parameters": found.parameters,
-        "sent": found.sent,
-        **found.spent,
+        "ranks": timing.sharing.ranks,
+        "cut": timing.sharing.cut,
+        "microbatches": timing.sharing.microbatches,
+        "recompute": timing.sharing.recompute,
+        "seconds": timing.seconds,
+        "speed_up": baseline.seconds / timing.seconds,
+        "parameters": timing.parameters,
+        "sent": timing.sent,
+        **timing.spent,
     }
 
 
 def way_row(cost: Cost) -> Row:
-    """The figures of one way to employ all processes."""
+    """Return the result row for one parallel plan, a combination of data and model parallelism."""
     sharing = cost.way.sharing
     return {
         "way": str(cost.way),
@@ -73,7 +73,7 @@ def way_row(cost: Cost) -> Row:
 
 
 def table(rows: Sequence[Row]) -> Table:
-    """The rows of `rank_row`."""
+    """Build the terminal table of step times, with one row per rank count."""
     result = Table(box=SIMPLE_HEAD, show_edge=False)
     for heading in HEADINGS:
         result.add_column(heading, justify="right", no_wrap=True)
@@ -84,13 +84,13 @@ def table(rows: Sequence[Row]) -> Table:
             digits(row["speed_up"]),
             weights_text(row["parameters"]),
             digits(row["sent"] / 1e6),
-            *(f"{100 * row[kind]:.0f} %" for kind in KINDS),
+            *(f"{100 * row[kind]:.0f}%" for kind in KINDS),
         )
     return result
 
 
 def weights_text(count: int) -> str:
-    """In millions, where there are any: 70.4 M."""
+    """Format a parameter count, such as '70.4 M' or '12,500'."""
     return f"{digits(count / 1e6)} M" if count >= 1e6 else f"{count:,}"
 
 
@@ -99,46 +99,50 @@ class SplitArguments:
     """All options of `anabranch split`."""
 
     model: str
-    """With all sizes: mlp:784-500-10 (a dbn's classifier, too), cnn:28x28-conv32@5-max2-512-10, lenet5:28x28-10."""
+    """Model with all layer sizes, such as mlp:784-500-10 (also for the classifier of a DBN),
+    cnn:28x28-conv32@5-max2-512-10 or lenet5:28x28-10."""
     cluster: Annotated[str, tyro.conf.arg(metavar="NAME|FILE.toml")] = "ethernet-25g"
-    """Where: as in `anabranch simulate`."""
+    """Simulated cluster: a built-in name or a TOML file."""
     ranks: Annotated[str, tyro.conf.arg(metavar="LIST")] = "1,2,4,8"
-    """Numbers of ranks that share the network."""
+    """Comma-separated numbers of ranks over which the model is partitioned."""
     cut: CutArgument = "units"
-    """As in `anabranch train`."""
+    """Kind of model parallelism. See `anabranch train --help`."""
     microbatches: int = 1
-    """In which a minibatch goes through the network."""
+    """Number of microbatches into which each minibatch is divided."""
     recompute: bool = False
-    """As in `anabranch train`."""
+    """Recompute activations in the backward pass to save memory."""
     batch_size: int = 100
-    """Examples of a step, of all ranks together."""
+    """Number of examples per step, summed over all ranks."""
     tasks_per_node: Annotated[int | None, tyro.conf.arg(metavar="INT")] = None
-    """Ranks on each node; as few as the cluster's nodes allow unless given."""
+    """Number of ranks per node. Default: as few as the cluster allows."""
     dtype: Precision = "float32"
-    """Of the arithmetic."""
+    """Floating-point precision."""
     memory: Annotated[str | None, tyro.conf.arg(metavar="SIZE")] = None
-    """Of each process, such as 8GB: ways that do not fit are left out of the last answer."""
+    """Memory per process, such as 8GB. Plans that need more are not recommended."""
     out: Annotated[str | None, tyro.conf.arg(metavar="DIR")] = None
-    """A folder for the figures, pictures of who holds what and who waits for whom, and a page about all."""
+    """Output directory for the results, partition and timeline plots, and HTML report."""
 
 
 def make_job(options: SplitArguments, ranks: int) -> Job:
-    """Validate the options, and describe the work that `ranks` ranks are to share."""
+    """Validate the options and return the planner's description of the model, the cluster and the `ranks` ranks."""
     if options.batch_size < 1:
-        raise UsageError(f"a step has at least one example, not {options.batch_size}: use {flag('batch_size')} 100.")
+        raise UsageError(f"{flag('batch_size')} must be at least 1, got {options.batch_size}.")
     if options.microbatches < 1:
-        raise UsageError(f"a minibatch has at least one part, not {options.microbatches}: leave --microbatches out.")
+        raise UsageError(f"--microbatches must be at least 1, got {options.microbatches}.")
     check_recomputing(options.cut, options.microbatches, recompute=options.recompute)
     memory = math.inf if options.memory is None else parse_memory(options.memory)
     cluster, (network, width) = load_cluster(options.cluster), outline(ModelOptions(options.model), options.dtype)
     cores, per_node = cluster.nodes.cores, options.tasks_per_node
-    if ranks > (room := cluster.nodes.count * cores):
-        raise UsageError(f"{ranks} ranks are more than the {room} cores of {cluster.name}: use --ranks {room} or less.")
+    if ranks > (total_cores := cluster.nodes.count * cores):
+        raise UsageError(
+            f"Cannot place {ranks} ranks on the {total_cores} cores of {cluster.name}. "
+            f"Use --ranks {total_cores} or less."
+        )
     if per_node is None:
         per_node = -(-ranks // cluster.nodes.count)
     elif per_node > cores:
         raise UsageError(
-            f"{per_node} ranks on a node are more than its {cores} cores: use {flag('tasks_per_node')} {cores} or less."
+            f"Cannot place {per_node} ranks on a node with {cores} cores. Use {flag('tasks_per_node')} {cores} or less."
         )
     return Job(network, width, options.batch_size, ranks, cluster, per_node, options.dtype, memory)
 
@@ -154,18 +158,23 @@ def check_cut(options: SplitArguments, job: Job, ranks: int) -> None:
 def time_step(options: SplitArguments, job: Job, ranks: int) -> StepTime:
     """Simulate a step of one replica on `ranks` ranks."""
     sharing = Sharing(ranks, options.cut, options.microbatches, options.recompute)
-    found = step_time(job.network, job.width, job.batch, sharing, job.cluster, job.per_node, job.precision)
-    logger.info(f"{counted(ranks, 'rank')}: {seconds_text(found.seconds)} a step")
-    return found
+    timing = step_time(job.network, job.width, job.batch, sharing, job.cluster, job.per_node, job.precision)
+    logger.info(f"{counted(ranks, 'rank')}: {seconds_text(timing.seconds)} per step")
+    return timing
 
 
-def write_results(folder: Path, options: SplitArguments, job: Job, found: Sequence[StepTime], choice: Choice) -> None:
-    """Write the results, and draw the best plan, or the one with the most ranks if the best does not split."""
+def write_results(folder: Path, options: SplitArguments, job: Job, timings: Sequence[StepTime], choice: Choice) -> None:
+    """Write the results to `folder` and plot the best parallel plan.
+
+    If the best plan uses no model parallelism, the largest rank count is plotted instead.
+    """
     make_folder(folder)
-    way, shown = choice.best.way, found[-1]
-    if way.sharing.ranks > 1:
-        examples = job.examples(way.replicas)
-        shown = step_time(job.network, job.width, examples, way.sharing, job.cluster, job.per_node, job.precision)
+    best_plan, plotted = choice.best.way, timings[-1]
+    if best_plan.sharing.ranks > 1:
+        examples = job.examples(best_plan.replicas)
+        plotted = step_time(
+            job.network, job.width, examples, best_plan.sharing, job.cluster, job.per_node, job.precision
+        )
     content = {
         "model": options.model,
         "batch": job.batch,
@@ -173,16 +182,16 @@ def write_results(folder: Path, options: SplitArguments, job: Job, found: Sequen
         "best": way_row(choice.best),
         "why": describe_choice(choice),
         "ways": [way_row(cost) for cost in choice.costs],
-        "ranks": [rank_row(each, found[0]) for each in found],
-        "drawn": str(Way(1, shown.sharing)),
+        "ranks": [rank_row(timing, timings[0]) for timing in timings],
+        "drawn": str(Way(1, plotted.sharing)),
     }
     write_json(folder / SHARES, content)
     write_text(folder / "cluster.toml", to_toml(job.cluster))
-    ranks, ledger, name = shown.sharing.ranks, shown.ledger, job.cluster.name
+    ranks, ledger, name = plotted.sharing.ranks, plotted.ledger, job.cluster.name
     placement = Placement(job.cluster.nodes, ranks, job.per_node)
     write_trace(folder / "trace.json", ledger.spans, ranks, placement.node, name, ledger.cut)
     if wanted():
-        title = f"{options.model}: {Way(1, shown.sharing)}"
-        cut = plan(job.network, (job.width,), ranks, shown.sharing.cut)
-        draw_parts(cut, title, folder / "parts")
+        title = f"{options.model}: {Way(1, plotted.sharing)}"
+        partition = plan(job.network, (job.width,), ranks, plotted.sharing.cut)
+        draw_parts(partition, title, folder / "parts")
         draw_timeline(ledger.spans, ranks, f"{title}, three steps on {name}", folder / "timeline", ledger.cut)

@@ -1,1 +1,1 @@
-"""One file or folder a paper: its runs, and what they come to."""
+"""Paper reproductions. Each module or package defines the runs, tables and figures of one paper."""

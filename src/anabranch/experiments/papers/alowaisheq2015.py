@@ -1,8 +1,8 @@
 """Alowaisheq & Dhami 2015, "Distributed neural networks: a parallel approach": Tables 1 and 2, Figures 3 to 5.
 
-Ten random splits of the 5000 digits, 70 % for training; minibatches of 90 % of that; five iterations with a line
-search, then the models are averaged (`strategies/sampled_averaging.py`). What the paper leaves open is chosen here, and
-what it says but cannot have had is run beside: docs/alowaisheq2015.md.
+The experiment uses ten random splits of 5,000 digits, with 70% for training and minibatches of 90% of the training set.
+Workers average their models after every five line-search iterations (`strategies/sampled_averaging.py`). Settings that
+the paper omits are chosen here, and alternative interpretations are run as variants. See docs/alowaisheq2015.md.
 """
 
 from collections.abc import Mapping, Sequence
@@ -15,12 +15,12 @@ from anabranch.objectives import Precision
 from anabranch.utils.charts import Axis, ChartSpec, Series
 
 EPOCHS = (100, 200, 250, 500)
-ROUND = 5  # their epochs in one of ours: iterations between two averages
+ROUND = 5  # Iterations between two averaging steps. The paper counts each as an epoch; Anabranch counts the round.
 WORKERS = (2, 4, 8)
 ACCURACY = {"sequential": (80.67, 86.89, 88.63, 89.9), "parallel": (84.06, 87.28, 86.45, 88.93)}
-"""Table 1, per cent."""
+"""Accuracies in the paper's Table 1, in percent."""
 SECONDS = {1: (244, 494, 622, 1225), 2: (211, 337, 406, 790), 4: (209, 318, 398, 746), 8: (217, 345, 431, 807)}
-"""Table 2, against the number of workers; 1 is the sequential program, on another machine."""
+"""Times in the paper's Table 2, keyed by worker count. Key 1 is the sequential program, timed on another machine."""
 
 COMMON: tuple[str, ...] = ("--data", "coursera-digits", "--test-fraction", "0.3", "--activation", "sigmoid")
 SPLITS = Repeats(10, "splits")
@@ -32,7 +32,7 @@ CLUSTER = ("--cluster", "ethernet-25g", "--trace", "0")
 
 @dataclass(frozen=True)
 class Variant:
-    """One reading of the paper: what it is called, its network, its initial weights, its line searches."""
+    """One interpretation of the paper: hidden layer sizes, weight initialization and line-search direction."""
 
     name: str
     hidden: str
@@ -41,7 +41,7 @@ class Variant:
 
     @property
     def options(self) -> tuple[str, ...]:
-        """On the command line."""
+        """Command-line arguments that select this variant."""
         return ("--model", f"mlp:400-{self.hidden}-10", "--mlp-start", self.start, "--directions", self.directions)
 
 
@@ -55,136 +55,150 @@ OTHERS = (
 
 
 NOTES = (
-    "Our data are an 8-bit copy of the original digits, clipped to [0, 1].",
-    "The paper does not name its network. Two hidden layers of 100 and 32 units are those of an example that was "
-    "published with a program of that kind. It has weights uniform in [0, 1], with which steepest descent stays at "
-    "chance here; ours are Glorot's, chosen among four scales by the paper's sequential column.",
-    "Workers draw their own minibatches. Had they drawn the same, the parallel figures would be the sequential ones.",
-    "Times are multiples, for the paper's sequential program ran on another machine than the parallel one. What is "
-    "measured on MPI is compared with one process, what is simulated (ethernet-25g, two nodes) with one simulated "
-    "worker.",
+    "The data is an 8-bit copy of the original digits, clipped to [0, 1].",
+    "The paper does not specify its network. The two hidden layers of 100 and 32 units come from an example published "
+    "with a similar program. That example draws weights uniformly from [0, 1], with which steepest descent stays at "
+    "chance level here. We use Glorot initialization, the best of four scales at matching the paper's sequential "
+    "accuracy.",
+    "Each worker draws its own minibatches. With identical minibatches, the parallel and sequential results would be "
+    "equal.",
+    "Times are ratios because the paper ran its sequential and parallel programs on different machines. MPI times are "
+    "relative to one process. Simulated times (ethernet-25g, two nodes) are relative to one simulated worker.",
 )
 
 
 @dataclass(frozen=True)
 class Alowaisheq2015:
-    """The experiment."""
+    """Reproduction of Alowaisheq & Dhami 2015: accuracy and time of model averaging on handwritten digits."""
 
     title: str = "Alowaisheq & Dhami 2015, Distributed neural networks: a parallel approach"
     cuts: tuple[str, ...] = (
         "two splits instead of ten",
         "100 and 200 epochs instead of up to 500",
         "2 and 4 workers instead of 2, 4 and 8",
-        "one other reading of the paper instead of four",
+        "one variant of the paper's setup instead of four",
     )
     repeats: Repeats | None = SPLITS
     fixed_dtype: Precision | None = DTYPE
 
     def cells(self, scope: Scope) -> list[Cell]:
-        """All runs: sequential and parallel on each split, other readings of the paper, and the two that are timed."""
-        quick, found = scope.quick, []
+        """Return the sequential, parallel and variant runs for each data split, and two runs timed on this machine."""
+        quick, cells = scope.quick, []
         for split in _splits(scope):
-            found.append(_alone(MAIN, split, quick))
-            found += [_together(workers, split, quick) for workers in _workers(quick)]
-            found += [_alone(variant, split, quick) for variant in _others(quick)]
-        return found + _timed(quick) if scope.measured else found
+            cells.append(_make_sequential_cell(MAIN, split, quick))
+            cells += [_make_parallel_cell(workers, split, quick) for workers in _workers(quick)]
+            cells += [_make_sequential_cell(variant, split, quick) for variant in _select_variants(quick)]
+        return cells + _make_timed_cells(quick) if scope.measured else cells
 
     def findings(self, outcomes: Mapping[str, Outcome], scope: Scope) -> Findings:
-        """Both tables, and the curves of the three figures."""
+        """Build the paper's Tables 1 and 2 and Figures 3 to 5."""
         quick = scope.quick
         tables = whole(
-            lambda: [self._accuracy(outcomes, scope)],
-            lambda: [self._readings(outcomes, scope)],
-            lambda: [self._seconds(outcomes, scope)],
+            lambda: [self._build_accuracy_table(outcomes, scope)],
+            lambda: [self._build_variants_table(outcomes, scope)],
+            lambda: [self._build_time_table(outcomes, scope)],
         )
         by_name = Known((table.name, table) for table in tables)
-        pictures = whole(lambda: [_curves(by_name["Table 1"], quick)], lambda: [_times(by_name["Table 2"], quick)])
+        pictures = whole(
+            lambda: [_build_accuracy_figure(by_name["Table 1"], quick)],
+            lambda: [_build_time_figure(by_name["Table 2"], quick)],
+        )
         return Findings(tuple(tables), tuple(pictures), NOTES)
 
-    def _accuracy(self, outcomes: Mapping[str, Outcome], scope: Scope) -> Comparison:
+    def _build_accuracy_table(self, outcomes: Mapping[str, Outcome], scope: Scope) -> Comparison:
         quick, entries = scope.quick, []
-        for at, epochs in enumerate(_epochs(quick)):
-            alone = _accuracies([outcomes[_alone(MAIN, split, quick).name] for split in _splits(scope)], 1, epochs)
-            entries.append(Entry(f"{epochs} epochs", "sequential", ACCURACY["sequential"][at], alone))
+        for index, epochs in enumerate(_epochs(quick)):
+            sequential = _accuracies(
+                [outcomes[_make_sequential_cell(MAIN, split, quick).name] for split in _splits(scope)], 1, epochs
+            )
+            entries.append(Entry(f"{epochs} epochs", "sequential", ACCURACY["sequential"][index], sequential))
             for workers in _workers(quick):
-                runs = [outcomes[_together(workers, split, quick).name] for split in _splits(scope)]
-                found = _accuracies(runs, workers, epochs)
-                entries.append(Entry("", f"parallel ({workers})", ACCURACY["parallel"][at], found, "workers simulated"))
-        return Comparison("Table 1", "Accuracy on the held-out 30 %", "%", tuple(entries))
+                runs = [outcomes[_make_parallel_cell(workers, split, quick).name] for split in _splits(scope)]
+                parallel = _accuracies(runs, workers, epochs)
+                entries.append(Entry("", f"parallel ({workers})", ACCURACY["parallel"][index], parallel, "simulated"))
+        return Comparison("Table 1", "Test accuracy (30% held out)", "%", tuple(entries))
 
-    def _readings(self, outcomes: Mapping[str, Outcome], scope: Scope) -> Comparison:
+    def _build_variants_table(self, outcomes: Mapping[str, Outcome], scope: Scope) -> Comparison:
         quick, entries = scope.quick, []
-        for variant in _others(quick):
-            runs = [outcomes[_alone(variant, split, quick).name] for split in _splits(scope)]
-            for at, epochs in enumerate(_epochs(quick)):
+        for variant in _select_variants(quick):
+            runs = [outcomes[_make_sequential_cell(variant, split, quick).name] for split in _splits(scope)]
+            for index, epochs in enumerate(_epochs(quick)):
                 label = f"{epochs} epochs"
-                found = _accuracies(runs, 1, epochs)
-                entries.append(Entry(label, variant.name, ACCURACY["sequential"][at], found))
-        return Comparison("Table 1, other readings", "The same, sequential, with other choices", "%", tuple(entries))
+                accuracies = _accuracies(runs, 1, epochs)
+                entries.append(Entry(label, variant.name, ACCURACY["sequential"][index], accuracies))
+        return Comparison("Table 1, variants", "Sequential accuracy with other settings", "%", tuple(entries))
 
-    def _seconds(self, outcomes: Mapping[str, Outcome], scope: Scope) -> Comparison:
+    def _build_time_table(self, outcomes: Mapping[str, Outcome], scope: Scope) -> Comparison:
         entries = []
-        for at, epochs in enumerate(_epochs(scope.quick)):
-            rows = [(2, self._measured(outcomes, epochs), "measured on MPI")] if scope.measured else []
+        for index, epochs in enumerate(_epochs(scope.quick)):
+            rows = [(2, self._compute_measured_ratio(outcomes, epochs), "measured on MPI")] if scope.measured else []
             for workers in _workers(scope.quick):
-                rows.append((workers, self._simulated(outcomes, workers, epochs, scope), "simulated"))
-            for row, (workers, ours, how) in enumerate(rows):
+                rows.append((workers, self._compute_simulated_ratios(outcomes, workers, epochs, scope), "simulated"))
+            for row, (workers, ours, note) in enumerate(rows):
                 label = "" if row else f"{epochs} epochs"
-                entries.append(Entry(label, f"parallel ({workers})", _ratio(workers, at), ours, how))
-        title = "Time, as a multiple of the sequential program's"
+                entries.append(Entry(label, f"parallel ({workers})", _compute_paper_ratio(workers, index), ours, note))
+        title = "Training time relative to the sequential program"
         return Comparison("Table 2", title, "times", tuple(entries))
 
-    def _measured(self, outcomes: Mapping[str, Outcome], epochs: int) -> tuple[float, ...]:
-        """The time of two workers on MPI, divided by that of one process."""
-        two, one = (_clock(outcomes[f"timed-{workers}"], workers, epochs, "seconds") for workers in (2, 1))
-        return (two / one,)
+    def _compute_measured_ratio(self, outcomes: Mapping[str, Outcome], epochs: int) -> tuple[float, ...]:
+        """Return the wall time of two MPI workers divided by the wall time of one process."""
+        parallel, sequential = (
+            _get_elapsed_seconds(outcomes[f"timed-{workers}"], workers, epochs, "seconds") for workers in (2, 1)
+        )
+        return (parallel / sequential,)
 
-    def _simulated(self, outcomes: Mapping[str, Outcome], workers: int, epochs: int, scope: Scope) -> tuple[float, ...]:
-        """The virtual time of each split, divided by that of one worker's."""
+    def _compute_simulated_ratios(
+        self, outcomes: Mapping[str, Outcome], workers: int, epochs: int, scope: Scope
+    ) -> tuple[float, ...]:
+        """Return the simulated time of `workers` workers relative to one worker, for each data split."""
         pairs = [
-            (outcomes[_together(workers, split, scope.quick).name], outcomes[_alone(MAIN, split, scope.quick).name])
+            (
+                outcomes[_make_parallel_cell(workers, split, scope.quick).name],
+                outcomes[_make_sequential_cell(MAIN, split, scope.quick).name],
+            )
             for split in _splits(scope)
         ]
         return tuple(
-            _clock(many, workers, epochs, "virtual_clock") / _clock(one, 1, epochs, "virtual_clock")
-            for many, one in pairs
+            _get_elapsed_seconds(parallel, workers, epochs, "virtual_clock")
+            / _get_elapsed_seconds(sequential, 1, epochs, "virtual_clock")
+            for parallel, sequential in pairs
         )
 
 
-def _timed(quick: bool) -> list[Cell]:
-    """The measured pair: the sequential program, and two workers on MPI."""
-    what = ("--epochs", str(_epochs(quick)[-1] // ROUND), "--seed", "0", *COMMON, *MAIN.options)
+def _make_timed_cells(quick: bool) -> list[Cell]:
+    """Return the two runs that are timed on this machine: one process, and two MPI workers."""
+    arguments = ("--epochs", str(_epochs(quick)[-1] // ROUND), "--seed", "0", *COMMON, *MAIN.options)
     return [
-        Cell("timed-1", ("train", "--world", "single", *what), 1, alone=True),
-        Cell("timed-2", ("train", "--world", "mpi", "--workers", "2", *what), 2, alone=True),
+        Cell("timed-1", ("train", "--world", "single", *arguments), 1, alone=True),
+        Cell("timed-2", ("train", "--world", "mpi", "--workers", "2", *arguments), 2, alone=True),
     ]
 
 
-def _alone(variant: Variant, split: int, quick: bool) -> Cell:
-    return _cell(variant, 1, split, quick)
+def _make_sequential_cell(variant: Variant, split: int, quick: bool) -> Cell:
+    return _make_cell(variant, 1, split, quick)
 
 
-def _together(workers: int, split: int, quick: bool) -> Cell:
-    return _cell(MAIN, workers, split, quick)
+def _make_parallel_cell(workers: int, split: int, quick: bool) -> Cell:
+    return _make_cell(MAIN, workers, split, quick)
 
 
-def _cell(variant: Variant, workers: int, split: int, quick: bool) -> Cell:
+def _make_cell(variant: Variant, workers: int, split: int, quick: bool) -> Cell:
     name = f"{variant.name.replace(' ', '-').replace(',', '')}-{workers}-split-{split}"
-    where = (*CLUSTER, "--workers", str(workers), "--tasks-per-node", str(-(-workers // 2)))
+    placement = (*CLUSTER, "--workers", str(workers), "--tasks-per-node", str(-(-workers // 2)))
     length = ("--epochs", str(_epochs(quick)[-1] // ROUND), "--seed", str(split))
-    return Cell(name, ("simulate", *where, *length, *COMMON, *variant.options), workers)
+    return Cell(name, ("simulate", *placement, *length, *COMMON, *variant.options), workers)
 
 
 def _accuracies(runs: Sequence[Outcome], workers: int, epochs: int) -> tuple[float, ...]:
     return tuple(100 * (1 - run.epochs[str(workers)][epochs // ROUND - 1]["test_error"]) for run in runs)
 
 
-def _clock(run: Outcome, workers: int, epochs: int, clock: str) -> float:
+def _get_elapsed_seconds(run: Outcome, workers: int, epochs: int, clock: str) -> float:
     return float(run.epochs[str(workers)][epochs // ROUND - 1][clock])
 
 
-def _ratio(workers: int, at: int) -> float:
-    return SECONDS[workers][at] / SECONDS[1][at]
+def _compute_paper_ratio(workers: int, index: int) -> float:
+    return SECONDS[workers][index] / SECONDS[1][index]
 
 
 def _splits(scope: Scope) -> range:
@@ -199,12 +213,12 @@ def _epochs(quick: bool) -> tuple[int, ...]:
     return EPOCHS[:2] if quick else EPOCHS
 
 
-def _others(quick: bool) -> tuple[Variant, ...]:
+def _select_variants(quick: bool) -> tuple[Variant, ...]:
     return OTHERS[:1] if quick else OTHERS
 
 
-def _curves(table: Comparison, quick: bool) -> Picture:
-    """Figure 3."""
+def _build_accuracy_figure(table: Comparison, quick: bool) -> Picture:
+    """Build the paper's Figure 3: accuracy against epochs."""
     epochs = _epochs(quick)
     lines = [
         Series(f"paper, {name}", epochs, values[: len(epochs)], reference=True) for name, values in ACCURACY.items()
@@ -213,26 +227,28 @@ def _curves(table: Comparison, quick: bool) -> Picture:
         means, spreads = averages([entry.ours for entry in table.entries if entry.series == name])
         lines.append(Series(name, epochs, means, spreads))
     return Picture(
-        "figure-3", "Accuracy against epochs", (ChartSpec(tuple(lines), Axis("epochs"), Axis("accuracy, %")),)
+        "figure-3", "Accuracy against epochs", (ChartSpec(tuple(lines), Axis("epochs"), Axis("accuracy (%)")),)
     )
 
 
-def _times(table: Comparison, quick: bool) -> Picture:
-    """Figures 4 and 5."""
+def _build_time_figure(table: Comparison, quick: bool) -> Picture:
+    """Build the paper's Figures 4 and 5: relative time against epochs and against workers."""
     epochs = _epochs(quick)
     by_epochs: list[Series] = []
     by_workers: list[Series] = []
     for workers in _workers(quick):
-        paper = tuple(_ratio(workers, at) for at in range(len(epochs)))
+        paper = tuple(_compute_paper_ratio(workers, index) for index in range(len(epochs)))
         by_epochs.append(Series(f"paper, {workers} workers", epochs, paper, reference=True))
-        chosen = [e.ours for e in table.entries if e.series == f"parallel ({workers})" and e.note == "simulated"]
-        by_epochs.append(Series(f"{workers} workers, simulated", epochs, *averages(chosen)))
+        ratios = [e.ours for e in table.entries if e.series == f"parallel ({workers})" and e.note == "simulated"]
+        by_epochs.append(Series(f"{workers} workers, simulated", epochs, *averages(ratios)))
     counts = _workers(quick)
-    for at, number in enumerate(epochs):
-        by_workers.append(Series(f"paper, {number}", counts, tuple(_ratio(n, at) for n in counts), reference=True))
-        ours = tuple(line.y[at] for line in by_epochs if not line.reference)
+    for index, number in enumerate(epochs):
+        by_workers.append(
+            Series(f"paper, {number}", counts, tuple(_compute_paper_ratio(n, index) for n in counts), reference=True)
+        )
+        ours = tuple(line.y[index] for line in by_epochs if not line.reference)
         by_workers.append(Series(f"{number} epochs", counts, ours))
-    unit = "time, multiple of sequential"
+    unit = "time relative to sequential"
     panels = (
         ChartSpec(tuple(by_epochs), Axis("epochs"), Axis(unit, from_zero=True)),
         ChartSpec(tuple(by_workers), Axis("workers"), Axis(unit, from_zero=True)),

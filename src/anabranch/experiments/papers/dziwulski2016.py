@@ -1,9 +1,9 @@
-"""Dziwulski 2016, "Distributed neural network training": the experiment that its sections 5 and 6 call for.
+"""Dziwulski 2016, "Distributed neural network training": the experiment proposed in its sections 5 and 6.
 
-The document proposes to cut a network of five layers between two machines, and to hold the halves together by ADMM
-(`strategies/admm.py`), and tries nothing. So the figures are all ours, beside what such a method must be compared with:
-back-propagation with as many passes over the data, the same network whose lower half stays as it was drawn, and
-logistic regression, which papers of this field have left out.
+The paper proposes to split a five-layer network between two machines and to couple the halves with ADMM
+(`strategies/admm.py`), but reports no results. This experiment compares the method with three baselines:
+back-propagation for the same number of epochs, the same network with a frozen random lower half, and logistic
+regression, which papers in this field have omitted.
 """
 
 import re
@@ -19,46 +19,55 @@ from anabranch.experiments.paper import Repeats, Scope
 from anabranch.models import mlp
 from anabranch.objectives import Precision
 from anabranch.utils.charts import Axis, ChartSpec, Series
+from anabranch.utils.formatting import counted
 
 SIZES = (784, 300, 100, 100, 10)
 NETWORK = f"mlp:{'-'.join(map(str, SIZES))}"
 ROUNDS, MORE = 10, 20
 SEEDS = Repeats(3, "seeds")
 
-RULE = ("--optimizer", "adam", "--learning-rate", "0.001", "--schedule", "cosine")
-WHERE = ("--workers", "1", "--tasks-per-node", "1", "--trace", "0", "--threads", "1")
-COMMON = ("--data", "mnist", *RULE, *WHERE)
+OPTIMIZER = ("--optimizer", "adam", "--learning-rate", "0.001", "--schedule", "cosine")
+PLACEMENT = ("--workers", "1", "--tasks-per-node", "1", "--trace", "0", "--threads", "1")
+COMMON = ("--data", "mnist", *OPTIMIZER, *PLACEMENT)
 HALVES = "two halves, ADMM"
 PLAIN = "back-propagation"
-WAYS: dict[str, tuple[str, ...]] = {
+METHODS: dict[str, tuple[str, ...]] = {
     HALVES: ("--model", NETWORK, "--strategy", "admm"),
     PLAIN: ("--model", NETWORK, "--strategy", "allreduce"),
     "lower half left at random": ("--model", f"{__name__}:half_at_random", "--strategy", "allreduce"),
     "logistic regression": ("--model", "mlp:784-10", "--strategy", "allreduce"),
 }
-COURSES: dict[str, tuple[str, ...]] = {
+PENALTY_SCHEDULES: dict[str, tuple[str, ...]] = {
     "0.01, x 10 a round, as in the document": ("--copy-growth", "10", "--copy-cap", "1e6"),
     "always 0.01": ("--copy-growth", "1"),
     "0.01, x 10, at most 0.5": ("--copy-growth", "10"),
     "always 0.5": ("--copy-penalty", "0.5"),
 }
-USUAL = "0.01, x 1.5, at most 0.5: as usual"
+DEFAULT_SCHEDULE = "x1.5 per epoch from 0.01, up to 0.5 (default)"
+LABELS = {
+    "lower half left at random": "frozen random lower half",
+    "0.01, x 10 a round, as in the document": "x10 per epoch from 0.01 (paper)",
+    "0.01, x 10, at most 0.5": "x10 per epoch from 0.01, up to 0.5",
+    "ADMM, in turns": "ADMM, alternating",
+}
+"""Display labels for names that cannot change, because the names of stored runs are derived from them."""
 
-CLUSTERS = {"ethernet-1g": "1 Gbit/s", "distant-1g": "1 Gbit/s, 10 ms apart"}
+CLUSTERS = {"ethernet-1g": "1 Gbit/s", "distant-1g": "1 Gbit/s, 10 ms latency"}
 TARGETS = {2: 2.0, 4: 5.0}
-"""Test errors, %, to which so many machines are timed."""
+"""Target test error in percent for the timing comparison, keyed by the number of machines."""
 
 NOTES = (
-    "The document has no experiment: its columns are empty.",
-    "A round of ADMM is a pass over the data, in which the upper half makes three updates with each minibatch, and the "
-    "lower one makes one.",
-    "Errors are those of the joined network. That of a pipeline, or of workers that share out each minibatch, is back-"
-    "propagation's, within rounding.",
+    "The paper reports no experiment, so there are no published values to compare with.",
+    "One ADMM round is one epoch. For each minibatch, the upper half of the network makes three updates and the lower "
+    "half makes one.",
+    "Test errors are measured on the reassembled network. Pipeline parallelism and allreduce have the same test error "
+    "as back-propagation, up to rounding.",
 )
 
 
 def half_at_random() -> nn.Module:
-    """The network whose lower half is not trained."""
+    """Return the baseline MLP whose lower half is frozen at its random initial weights."""
+    # Stored command lines refer to this function by name.
     network = mlp(SIZES)
     for layer in list(network)[: len(SIZES) - 1]:
         layer.requires_grad_(False)
@@ -66,14 +75,14 @@ def half_at_random() -> nn.Module:
 
 
 @dataclass(frozen=True)
-class Racer:
-    """A way to employ some machines.
+class Candidate:
+    """Distributed training method in the time-to-target comparison.
 
     Attributes:
-        name: in the table.
-        machines: how many.
-        words: options of a pass that is timed without the mathematics.
-        learns: the cell that has its errors: its own, or one that learns the same within rounding.
+        name: Name of the method, from which the name of its timing run is derived.
+        machines: Number of machines.
+        arguments: Command-line arguments of the timing-only run.
+        training_cell: Run that provides the test errors. It may use another method that is equal up to rounding.
     """
 
     name: str
@@ -84,33 +93,33 @@ class Racer:
 
 @dataclass(frozen=True)
 class Dziwulski2016:
-    """The experiment."""
+    """Evaluation of the ADMM method proposed in Dziwulski 2016 against back-propagation baselines."""
 
     title: str = "Dziwulski 2016, Distributed neural network training"
     cuts: tuple[str, ...] = (
         "one seed instead of three",
-        "one other course of the penalty instead of four",
-        "two machines, and not four",
+        "one alternative penalty schedule instead of four",
+        "two machines instead of two and four",
     )
     repeats: Repeats | None = SEEDS
     fixed_dtype: Precision | None = "float32"
 
     def cells(self, scope: Scope) -> list[Cell]:
-        """All runs: each way to train, other courses of the penalty, and what a pass takes machines."""
-        found = [_trained(name, seed) for seed in _seeds(scope) for name in WAYS]
-        found += [_course(name) for name in _courses(scope)]
-        racers = [racer for machines in _machines(scope) for racer in _racers(machines)]
-        found += [racer.learns for racer in racers if racer.learns not in found]
-        return found + [_timed(racer, where) for racer in racers for where in CLUSTERS]
+        """Return the training run of each method and seed, the alternative penalty schedules and the timing runs."""
+        cells = [_make_training_cell(name, seed) for seed in _seeds(scope) for name in METHODS]
+        cells += [_make_schedule_cell(name) for name in _select_schedules(scope)]
+        candidates = [candidate for machines in _machines(scope) for candidate in _list_candidates(machines)]
+        cells += [candidate.learns for candidate in candidates if candidate.learns not in cells]
+        return cells + [_make_timing_cell(candidate, cluster) for candidate in candidates for cluster in CLUSTERS]
 
     def findings(self, outcomes: Mapping[str, Outcome], scope: Scope) -> Findings:
-        """Errors, courses of the penalty, and the time that some machines take; errors round by round."""
+        """Build the tables of test errors, penalty schedules and time to target, and the figure of error per epoch."""
         tables = whole(
-            lambda: [_errors(outcomes, scope)],
-            lambda: [_penalties(outcomes, scope)],
-            *(partial(_race, outcomes, machines) for machines in _machines(scope)),
+            lambda: [_build_error_table(outcomes, scope)],
+            lambda: [_build_penalty_table(outcomes, scope)],
+            *(partial(_build_time_table, outcomes, machines) for machines in _machines(scope)),
         )
-        return Findings(tuple(tables), tuple(whole(lambda: [_curves(outcomes, scope)])), NOTES)
+        return Findings(tuple(tables), tuple(whole(lambda: [_build_error_figure(outcomes, scope)])), NOTES)
 
 
 def _seeds(scope: Scope) -> range:
@@ -121,51 +130,57 @@ def _name(*parts: str) -> str:
     return "-".join(re.findall(r"\w+", " ".join(parts)))
 
 
-def _run(name: str, words: tuple[str, ...], rounds: int, seed: int, cost: float) -> Cell:
-    where = ("--cluster", "ethernet-1g", "--epochs", str(rounds), "--seed", str(seed), "--test-each-epoch")
-    return Cell(name, ("simulate", *COMMON, *where, *words), cost)
+def _make_cell(name: str, arguments: tuple[str, ...], rounds: int, seed: int, cost: float) -> Cell:
+    settings = ("--cluster", "ethernet-1g", "--epochs", str(rounds), "--seed", str(seed), "--test-each-epoch")
+    return Cell(name, ("simulate", *COMMON, *settings, *arguments), cost)
 
 
-def _trained(way: str, seed: int) -> Cell:
-    return _run(_name(way, str(seed)), WAYS[way], ROUNDS, seed, 4 if way == HALVES else 1)
+def _make_training_cell(method: str, seed: int) -> Cell:
+    return _make_cell(_name(method, str(seed)), METHODS[method], ROUNDS, seed, 4 if method == HALVES else 1)
 
 
-def _course(name: str) -> Cell:
-    return _run(_name("penalty", name), (*WAYS[HALVES], *COURSES[name]), ROUNDS, 0, 4)
+def _make_schedule_cell(name: str) -> Cell:
+    return _make_cell(_name("penalty", name), (*METHODS[HALVES], *PENALTY_SCHEDULES[name]), ROUNDS, 0, 4)
 
 
-def _courses(scope: Scope) -> tuple[str, ...]:
-    return tuple(COURSES)[: 1 if scope.quick else None]
+def _select_schedules(scope: Scope) -> tuple[str, ...]:
+    return tuple(PENALTY_SCHEDULES)[: 1 if scope.quick else None]
 
 
 def _machines(scope: Scope) -> tuple[int, ...]:
     return (2,) if scope.quick else (2, 4)
 
 
-def _racers(machines: int) -> tuple[Racer, ...]:
-    """What so many machines could do, with as many examples in each update."""
-    plain, halves = ("--model", NETWORK, "--strategy", "allreduce"), _trained(HALVES, 0)
-    shared = ("--workers", str(machines), "--batch-size", str(100 // machines))
-    rarely = ("--model", NETWORK, "--strategy", "averaging", "--every", "32", *shared)
-    averaging = _run(f"averaging-{machines}", rarely, ROUNDS, 0, 1.5)
+def _list_candidates(machines: int) -> tuple[Candidate, ...]:
+    """Return the methods to compare on `machines` machines. All use the same number of examples per update."""
+    plain, halves = ("--model", NETWORK, "--strategy", "allreduce"), _make_training_cell(HALVES, 0)
+    data_parallel = ("--workers", str(machines), "--batch-size", str(100 // machines))
+    local_sgd = ("--model", NETWORK, "--strategy", "averaging", "--every", "32", *data_parallel)
+    averaging = _make_cell(f"averaging-{machines}", local_sgd, ROUNDS, 0, 1.5)
     pipeline = (*plain, "--split", str(machines), "--cut", "layers", "--microbatches", "4")
-    same = (
-        Racer("pipeline", machines, pipeline, _trained(PLAIN, 0)),
-        Racer("allreduce", machines, (*plain, *shared), _trained(PLAIN, 0)),
-        Racer("averaging every 32 steps", machines, rarely, averaging),
+    baselines = (
+        Candidate("pipeline", machines, pipeline, _make_training_cell(PLAIN, 0)),
+        Candidate("allreduce", machines, (*plain, *data_parallel), _make_training_cell(PLAIN, 0)),
+        Candidate("averaging every 32 steps", machines, local_sgd, averaging),
     )
     if machines == 2:
-        in_turns = (*WAYS[HALVES], "--copy-groups", "1")
-        return Racer("ADMM", machines, WAYS[HALVES], halves), Racer("ADMM, in turns", machines, in_turns, halves), *same
-    parts = (*WAYS[HALVES], "--parts", str(machines), "--copy-stride", "0.5")
-    return Racer("ADMM", machines, parts, _run("four-parts", parts, MORE, 0, 12)), *same
+        alternating = (*METHODS[HALVES], "--copy-groups", "1")
+        return (
+            Candidate("ADMM", machines, METHODS[HALVES], halves),
+            Candidate("ADMM, in turns", machines, alternating, halves),
+            *baselines,
+        )
+    parts = (*METHODS[HALVES], "--parts", str(machines), "--copy-stride", "0.5")
+    return Candidate("ADMM", machines, parts, _make_cell("four-parts", parts, MORE, 0, 12)), *baselines
 
 
-def _timed(racer: Racer, cluster: str) -> Cell:
-    """One pass."""
-    where = ("--cluster", cluster, "--epochs", "1", "--timing-only")
+def _make_timing_cell(candidate: Candidate, cluster: str) -> Cell:
+    """Return the timing-only run of one epoch of `candidate` on `cluster`."""
+    settings = ("--cluster", cluster, "--epochs", "1", "--timing-only")
     return Cell(
-        _name("time", racer.name, str(racer.machines), cluster), ("simulate", *COMMON, *where, *racer.words), 0.5
+        _name("time", candidate.name, str(candidate.machines), cluster),
+        ("simulate", *COMMON, *settings, *candidate.words),
+        0.5,
     )
 
 
@@ -173,44 +188,49 @@ def _test_errors(outcome: Outcome) -> tuple[float, ...]:
     return tuple(100 * line["test_error"] for line in next(iter(outcome.epochs.values())))
 
 
-def _errors(outcomes: Mapping[str, Outcome], scope: Scope) -> Comparison:
-    runs = {way: [outcomes[_trained(way, seed).name] for seed in _seeds(scope)] for way in WAYS}
+def _build_error_table(outcomes: Mapping[str, Outcome], scope: Scope) -> Comparison:
+    runs = {method: [outcomes[_make_training_cell(method, seed).name] for seed in _seeds(scope)] for method in METHODS}
     entries = [
-        Entry(way, f"{ROUNDS} passes", None, tuple(_test_errors(run)[-1] for run in found))
-        for way, found in runs.items()
+        Entry(LABELS.get(method, method), f"{ROUNDS} epochs", None, tuple(_test_errors(run)[-1] for run in method_runs))
+        for method, method_runs in runs.items()
     ]
     return Comparison("Errors", f"Test error of {NETWORK} on MNIST", "%", tuple(entries))
 
 
-def _penalties(outcomes: Mapping[str, Outcome], scope: Scope) -> Comparison:
+def _build_penalty_table(outcomes: Mapping[str, Outcome], scope: Scope) -> Comparison:
     entries = []
-    for name, cell in ((USUAL, _trained(HALVES, 0)), *((name, _course(name)) for name in _courses(scope))):
+    for name, cell in (
+        (DEFAULT_SCHEDULE, _make_training_cell(HALVES, 0)),
+        *((name, _make_schedule_cell(name)) for name in _select_schedules(scope)),
+    ):
         last = next(iter(outcomes[cell.name].epochs.values()))[-1]
-        apart = f"copies {last['figures']['distance of copies']:.2f} apart"
-        entries.append(Entry(name, f"{ROUNDS} passes", None, (100 * last["test_error"],), apart))
-    return Comparison("Penalty", "Test error of both halves by the course of the penalty", "%", tuple(entries))
+        note = f"copy distance {last['figures']['distance of copies']:.2f}"
+        entries.append(Entry(LABELS.get(name, name), f"{ROUNDS} epochs", None, (100 * last["test_error"],), note))
+    return Comparison("Penalty", "Test error of ADMM by penalty schedule", "%", tuple(entries))
 
 
-def _race(outcomes: Mapping[str, Outcome], machines: int) -> list[Comparison]:
-    """Passes until the error is reached, times what one takes."""
+def _build_time_table(outcomes: Mapping[str, Outcome], machines: int) -> list[Comparison]:
+    """Build the table of simulated time to the target error: epochs needed multiplied by the time per epoch."""
     entries, target = [], TARGETS[machines]
-    for where, told in CLUSTERS.items():
-        for racer in _racers(machines):
-            errors = _test_errors(outcomes[racer.learns.name])
-            passes = next((n for n, error in enumerate(errors, 1) if error <= target), None)
-            row = outcomes[_timed(racer, where).name].rows[0]
+    for cluster, link_label in CLUSTERS.items():
+        for candidate in _list_candidates(machines):
+            errors = _test_errors(outcomes[candidate.learns.name])
+            epochs = next((n for n, error in enumerate(errors, 1) if error <= target), None)
+            row = outcomes[_make_timing_cell(candidate, cluster).name].rows[0]
             sent = row["bytes_per_worker"] * row["workers"] / 1e6
-            note = f"{passes or f'not in {len(errors)}'} x {row['virtual_seconds']:.1f} s, {sent:,.0f} MB a pass"
-            entries.append(Entry(racer.name, told, None, (passes * row["virtual_seconds"],) if passes else (), note))
-    title = f"Virtual time to a test error of {target:g} % on {machines} machines"
+            progress = counted(epochs, "epoch") if epochs else f"not reached in {len(errors)} epochs"
+            note = f"{progress}; {row['virtual_seconds']:.1f} s and {sent:,.0f} MB per epoch"
+            seconds = (epochs * row["virtual_seconds"],) if epochs else ()
+            entries.append(Entry(LABELS.get(candidate.name, candidate.name), link_label, None, seconds, note))
+    title = f"Simulated time to {target:g}% test error on {machines} machines"
     return [Comparison(f"Time, {machines} machines", title, "s", tuple(entries), 1)]
 
 
-def _curves(outcomes: Mapping[str, Outcome], scope: Scope) -> Picture:
-    passes = tuple(float(number) for number in range(1, ROUNDS + 1))
+def _build_error_figure(outcomes: Mapping[str, Outcome], scope: Scope) -> Picture:
+    epochs = tuple(float(number) for number in range(1, ROUNDS + 1))
     lines = []
-    for way in WAYS:
-        runs = [_test_errors(outcomes[_trained(way, seed).name]) for seed in _seeds(scope)]
-        lines.append(Series(way, passes, *averages(list(zip(*runs, strict=True)))))
-    panel = ChartSpec(tuple(lines), Axis("passes over the data"), Axis("test error, %", log=True))
-    return Picture("errors", "Test error after each pass", (panel,))
+    for method in METHODS:
+        runs = [_test_errors(outcomes[_make_training_cell(method, seed).name]) for seed in _seeds(scope)]
+        lines.append(Series(LABELS.get(method, method), epochs, *averages(list(zip(*runs, strict=True)))))
+    panel = ChartSpec(tuple(lines), Axis("epochs"), Axis("test error (%)", log=True))
+    return Picture("errors", "Test error after each epoch", (panel,))

@@ -1,8 +1,8 @@
-"""Melchior, Fischer & Wiskott 2016, "How to center deep Boltzmann machines": plain and centred RBMs.
+"""Melchior, Fischer & Wiskott 2016, "How to center deep Boltzmann machines": plain and centered RBMs.
 
-A centred machine learns MNIST and its inverse equally well, and a plain one does not. With 16 hidden units log Z is
-summed, so the likelihoods are exact. The settings and the figures are those of an example of PyDeep, Melchior's
-library.
+A centered RBM learns MNIST and inverted MNIST equally well, and a plain RBM does not. With 16 hidden units, the
+partition function is computed by enumeration, so the likelihoods are exact. The settings and reference values come
+from an example in PyDeep, Melchior's library.
 """
 
 from collections.abc import Mapping
@@ -23,17 +23,18 @@ PYDEEP = {
     ("centred", "inverted"): -142.09,
     ("plain", "inverted"): -183.36,
 }
-"""Test log-likelihoods after 50 epochs, nats."""
+"""Test log-likelihoods in nats that PyDeep's example reports after 50 epochs."""
 
 NOTES = (
-    "The reference figures are those of PyDeep's example, with one seed. We did not open the paper's tables.",
-    "Pixels are cut at 0.5: likelihoods of MNIST with sampled pixels cannot be compared with these.",
+    "The reference values come from PyDeep's example, which uses one seed. We did not consult the paper's tables.",
+    "Pixels are thresholded at 0.5, so these likelihoods are not comparable with those for stochastically binarized "
+    "MNIST.",
 )
 
 
 @dataclass(frozen=True)
 class Melchior2016:
-    """The experiment."""
+    """Reproduction of Melchior et al. 2016: log-likelihoods of plain and centered RBMs."""
 
     title: str = "Melchior, Fischer & Wiskott 2016, How to center deep Boltzmann machines"
     cuts: tuple[str, ...] = ("one seed instead of five",)
@@ -41,12 +42,15 @@ class Melchior2016:
     fixed_dtype: Precision | None = "float32"
 
     def cells(self, scope: Scope) -> list[Cell]:
-        """All runs: both machines on both kinds of images, seed after seed."""
-        return [_cell(machine, images, seed) for seed in _seeds(scope) for machine, images in PYDEEP]
+        """Return the runs of the plain and centered RBMs on MNIST and inverted MNIST, for each seed."""
+        return [_make_cell(machine, images, seed) for seed in _seeds(scope) for machine, images in PYDEEP]
 
     def findings(self, outcomes: Mapping[str, Outcome], scope: Scope) -> Findings:
-        """The likelihoods in the end, and on the way."""
-        tables, pictures = whole(lambda: [_table(outcomes, scope)]), whole(lambda: [_curves(outcomes, scope)])
+        """Build the table of final log-likelihoods and the figure of log-likelihood during training."""
+        tables, pictures = (
+            whole(lambda: [_build_table(outcomes, scope)]),
+            whole(lambda: [_build_figure(outcomes, scope)]),
+        )
         return Findings(tuple(tables), tuple(pictures), NOTES)
 
 
@@ -54,36 +58,36 @@ def _seeds(scope: Scope) -> range:
     return range(scope.repeats or (1 if scope.quick else SEEDS.count))
 
 
-def _cell(machine: str, images: str, seed: int) -> Cell:
-    what = ("--preset", PRESETS[machine], "--binarise", BINARISED[images], "--seed", str(seed))
-    return Cell(f"{machine}-{images.lower()}-{seed}", ("train", *what, "--dtype", "float32", "--threads", "1"))
+def _make_cell(machine: str, images: str, seed: int) -> Cell:
+    arguments = ("--preset", PRESETS[machine], "--binarise", BINARISED[images], "--seed", str(seed))
+    return Cell(f"{machine}-{images.lower()}-{seed}", ("train", *arguments, "--dtype", "float32", "--threads", "1"))
 
 
 def _runs(outcomes: Mapping[str, Outcome], machine: str, images: str, scope: Scope) -> list[Outcome]:
-    return [outcomes[_cell(machine, images, seed).name] for seed in _seeds(scope)]
+    return [outcomes[_make_cell(machine, images, seed).name] for seed in _seeds(scope)]
 
 
-def _table(outcomes: Mapping[str, Outcome], scope: Scope) -> Comparison:
+def _build_table(outcomes: Mapping[str, Outcome], scope: Scope) -> Comparison:
     entries = []
-    for (machine, images), theirs in PYDEEP.items():
+    for (machine, images), reference in PYDEEP.items():
         ours = tuple(run.summary["likelihood"]["log_likelihood"] for run in _runs(outcomes, machine, images, scope))
-        entries.append(Entry(machine, images, theirs, ours))
-    title = "Exact test log-likelihood of 784-16 machines, beside PyDeep's example"
+        entries.append(Entry(machine, images, reference, ours))
+    title = "Exact test log-likelihood of 784-16 RBMs, compared with PyDeep"
     return Comparison("Likelihood", title, "nats", tuple(entries), source="reference")
 
 
-def _curves(outcomes: Mapping[str, Outcome], scope: Scope) -> Picture:
+def _build_figure(outcomes: Mapping[str, Outcome], scope: Scope) -> Picture:
     panels = []
     for images in BINARISED:
-        lines = tuple(_line(machine, _runs(outcomes, machine, images, scope)) for machine in PRESETS)
-        panels.append(ChartSpec(lines, Axis(f"epochs ({images})"), Axis("test log-likelihood, nats")))
-    return Picture("likelihood", "Test log-likelihood on MNIST and on its inverse", tuple(panels))
+        lines = tuple(_build_series(machine, _runs(outcomes, machine, images, scope)) for machine in PRESETS)
+        panels.append(ChartSpec(lines, Axis(f"epochs ({images})"), Axis("test log-likelihood (nats)")))
+    return Picture("likelihood", "Test log-likelihood on MNIST and inverted MNIST", tuple(panels))
 
 
-def _line(name: str, runs: list[Outcome]) -> Series:
-    found: dict[float, list[float]] = {}
+def _build_series(name: str, runs: list[Outcome]) -> Series:
+    by_epoch: dict[float, list[float]] = {}
     for run in runs:
         for line in run.epochs["1"]:
             if "log_likelihood" in line:
-                found.setdefault(line["epoch"] + 1, []).append(line["log_likelihood"])
-    return Series(name, tuple(found), *averages(list(found.values())))
+                by_epoch.setdefault(line["epoch"] + 1, []).append(line["log_likelihood"])
+    return Series(name, tuple(by_epoch), *averages(list(by_epoch.values())))

@@ -1,8 +1,8 @@
-"""Dean et al. 2012, "Large scale distributed deep networks": error against time, and time to an error against machines.
+"""Dean et al. 2012, "Large scale distributed deep networks": test error against time, and time against machines.
 
-The paper trains a speech network with plain SGD, Downpour SGD, the same with Adagrad, and Sandblaster L-BFGS, all from
-one warm start. Ours is a small network on simulated machines, so that what can be compared is the order of the methods.
-What one replica gains from several machines is in `model_parallelism`.
+The paper trains a speech network from one warm start with plain SGD, Downpour SGD with and without Adagrad, and
+Sandblaster L-BFGS. This experiment trains a small network on simulated machines, so only the ranking of the methods is
+comparable. The model-parallel speed-ups are in `model_parallelism`.
 """
 
 from collections.abc import Mapping
@@ -15,30 +15,42 @@ from anabranch.experiments.papers.dean2012 import model_parallelism, warm_start
 from anabranch.objectives import Precision
 from anabranch.utils.charts import Axis, ChartSpec, Series
 
-# The runs of Dean et al. 2012: methods with their options and rates, machines, and the command of each cell.
-
-
 TARGET = 0.04
 FEW, MANY, MOST = 4, 16, 64
-"""Machines that stand for the paper's 20, 200 and 2000 replicas."""
+"""Machine counts that represent the paper's 20, 200 and 2000 replicas."""
 
-WHERE = ("--cluster", "mixed-speeds", "--tasks-per-node", "1", "--trace", "0")
-WHAT: tuple[str, ...] = ("--data", warm_start.DATA, "--model", f"{warm_start.__name__}:{warm_start.network.__name__}")
-WHAT += ("--batch-size", "100", "--target-error", str(TARGET), "--threads", "1", "--checkpoint-seconds", "60")
+CLUSTER_ARGUMENTS = ("--cluster", "mixed-speeds", "--tasks-per-node", "1", "--trace", "0")
+TRAINING_ARGUMENTS: tuple[str, ...] = (
+    "--data",
+    warm_start.DATA,
+    "--model",
+    f"{warm_start.__name__}:{warm_start.network.__name__}",
+)
+TRAINING_ARGUMENTS += (
+    "--batch-size",
+    "100",
+    "--target-error",
+    str(TARGET),
+    "--threads",
+    "1",
+    "--checkpoint-seconds",
+    "60",
+)
 ONE_SERVER = ("--server", "ranks:1")
 
 
 @dataclass(frozen=True)
 class Method:
-    """A way of training with its options.
+    """Training method and its settings for each number of machines.
 
     Attributes:
-        name: in tables and pictures.
-        options: but for the rate.
-        rates: learning rates, each up to so many machines; none where line searches find the step.
-        epochs: after which a run ends, likewise: some more than the target took in trials.
-        machines: that compute, in the full experiment.
-        quick_machines: in the quick one.
+        name: Display name, from which the names of the stored runs are derived.
+        options: Command-line arguments, except the learning rate.
+        rates: Learning rates, keyed by the largest machine count they apply to. Empty for line-search methods.
+        epochs: Run lengths, keyed by the largest machine count they apply to. Each is slightly more than preliminary
+            runs needed to reach the target.
+        machines: Worker machine counts in the full experiment.
+        quick_machines: Worker machine counts in the quick version.
     """
 
     name: str
@@ -49,15 +61,17 @@ class Method:
     quick_machines: tuple[int, ...]
 
     def of(self, *, quick: bool) -> tuple[int, ...]:
-        """The numbers of machines of that form."""
+        """Return the machine counts of the quick or the full experiment."""
         return self.quick_machines if quick else self.machines
 
 
-# Each method has the setting with the least error on 6000 held-out examples, of two to four on each number of machines:
-# after four epochs from 1, 2, 4 for SGD; 0.3, 1 (4 machines) and 0.1, 0.3 (16, equal: the one that fell faster) for
-# Downpour; 0.01, 0.02, 0.05, 0.1 (4) and 0.02, 0.05 (16) with Adagrad, which has one between them on 8. Sandblaster's
-# samples were 0.05, 0.1, 0.2 and 1: on 16 machines the first two were equally fast, and the larger one has work for
-# more machines.
+# Each setting had the lowest error on 6,000 validation examples among two to four candidates per machine count.
+# Learning rates were compared after four epochs:
+# - SGD: 1, 2 and 4.
+# - Downpour: 0.3 and 1 on 4 machines; 0.1 and 0.3 on 16 (a tie, decided by the faster decrease).
+# - Adagrad: 0.01, 0.02, 0.05 and 0.1 on 4 machines; 0.02 and 0.05 on 16. The rate for 8 lies between the two winners.
+# Sandblaster's sample fractions were 0.05, 0.1, 0.2 and 1. The first two were equally fast on 16 machines, and the
+# larger one can keep more machines busy.
 SGD = Method("SGD", ("--strategy", "allreduce", "--momentum", "0"), {1: 2.0}, {1: 5}, (1,), (1,))
 DOWNPOUR = Method(
     "Downpour",
@@ -87,13 +101,13 @@ METHODS = (SGD, DOWNPOUR, ADAGRAD, SANDBLASTER)
 
 
 def run(method: Method, machines: int) -> Cell:
-    """From the warm start until some epochs after the target."""
-    rate = next((rate for most, rate in method.rates.items() if machines <= most), None)
-    how = (*method.options, *(() if rate is None else ("--learning-rate", str(rate))))
-    epochs = next(epochs for most, epochs in method.epochs.items() if machines <= most)
+    """Return the run that trains with `method` from the warm start until a few epochs past the target error."""
+    rate = next((rate for max_machines, rate in method.rates.items() if machines <= max_machines), None)
+    arguments = (*method.options, *(() if rate is None else ("--learning-rate", str(rate))))
+    epochs = next(epochs for max_machines, epochs in method.epochs.items() if machines <= max_machines)
     length = ("--workers", str(machines), "--epochs", str(epochs))
     name = f"{method.name.lower().replace(', ', '-').replace(' ', '-')}-{machines}"
-    return Cell(name, ("simulate", *WHERE, *length, *WHAT, *how), epochs)
+    return Cell(name, ("simulate", *CLUSTER_ARGUMENTS, *length, *TRAINING_ARGUMENTS, *arguments), epochs)
 
 
 ORDER: tuple[tuple[str, Method, int], ...] = (
@@ -103,112 +117,119 @@ ORDER: tuple[tuple[str, Method, int], ...] = (
     ("Downpour, 20 replicas", DOWNPOUR, FEW),
     ("SGD", SGD, 1),
 )
-"""The paper's methods, the fastest first, and what stands for them here."""
+"""The paper's methods, fastest first, each with the method and machine count that represent it here."""
 
-GOAL = f"{100 * TARGET:g} %"
+GOAL = f"{100 * TARGET:g}%"
 NOTES = (
-    "The paper trains a speech network of 42 million parameters. Ours has two layers of 100 sigmoid units and learns "
-    "MNIST, so that neither errors nor seconds can be compared: the order of the methods can.",
-    f"{FEW}, {MANY} and {MOST} machines stand for the paper's 20, 200 and 2000 replicas. One or two more hold the "
-    "parameters; the time of the warm start, the same for all, is not counted.",
-    "All times are those of the simulated cluster mixed-speeds, where half of the machines are slower than the others; "
-    "SGD is on one of the fast ones. Nothing is measured on MPI.",
-    "Errors are measured after epochs, so that times come in steps of an epoch. Every run is one run with one seed.",
-    "Model parallelism is timed, not computed, on the simulated cluster distbelief-2012. Its machines' speed is fitted "
-    "to the paper's speech network on 8 machines; the networks for pictures are ours, one as large as the paper's.",
+    "The paper trains a speech network with 42 million parameters. We train two layers of 100 sigmoid units on MNIST, "
+    "so only the ranking of the methods is comparable, not errors or times.",
+    f"{FEW}, {MANY} and {MOST} machines represent the paper's 20, 200 and 2000 replicas. One or two more machines are "
+    "parameter servers. The time of the warm start is the same for all methods and is not counted.",
+    "All times are simulated on the cluster mixed-speeds, in which half of the machines are slower. SGD runs on a fast "
+    "machine. No runs are timed with MPI.",
+    "The test error is evaluated after each epoch, so times have a resolution of one epoch. Each result uses one seed.",
+    "Model-parallel speed-ups come from timing-only simulations of the cluster distbelief-2012. Its machine speed is "
+    "fitted to the paper's speech network on 8 machines. We chose the image networks; one is as large as the paper's.",
 )
 
 
 @dataclass(frozen=True)
 class Dean2012:
-    """The experiment."""
+    """Reproduction of Dean et al. 2012: Downpour SGD, Sandblaster L-BFGS and model parallelism."""
 
     title: str = "Dean et al. 2012, Large scale distributed deep networks"
-    cuts: tuple[str, ...] = ("Downpour on 4 machines alone, and with Adagrad on 4 and 16 alone",)
+    cuts: tuple[str, ...] = ("Downpour only on 4 machines, and with Adagrad only on 4 and 16",)
     repeats: Repeats | None = None
     fixed_dtype: Precision | None = "float32"
 
     def cells(self, scope: Scope) -> list[Cell]:
-        """All runs: each method on each number of machines; and the networks that machines share."""
+        """Return a training run for each method and machine count, and the model-parallel timing runs."""
         runs = [run(method, machines) for method in METHODS for machines in method.of(quick=scope.quick)]
-        return [*runs, *(one.cell for one in model_parallelism.SHARED)]
+        return [*runs, *(benchmark.cell for benchmark in model_parallelism.SHARED)]
 
     def findings(self, outcomes: Mapping[str, Outcome], scope: Scope) -> Findings:
-        """The order of the methods, the time to the target on so many machines, what a replica gains; and pictures."""
-        found = _Found(outcomes, scope.quick)
-        shared = model_parallelism
-        tables = whole(lambda: [found.order()], lambda: [found.times()], lambda: [shared.speed_ups(outcomes)])
-        pictures = whole(lambda: [found.curves()], lambda: [found.machines()], lambda: [shared.picture(outcomes)])
+        """Build the tables and figures of method ranking, time to the target error and model-parallel speed-up."""
+        builder = _ResultBuilder(outcomes, scope.quick)
+        tables = whole(
+            lambda: [builder.order()], lambda: [builder.times()], lambda: [model_parallelism.speed_ups(outcomes)]
+        )
+        pictures = whole(
+            lambda: [builder.curves()], lambda: [builder.machines()], lambda: [model_parallelism.picture(outcomes)]
+        )
         return Findings(tuple(tables), tuple(pictures), NOTES)
 
 
 @dataclass(frozen=True)
-class _Found:
-    """What the runs come to."""
+class _ResultBuilder:
+    """Builder of the tables and figures of Dean et al. 2012 from finished runs."""
 
     outcomes: Mapping[str, Outcome]
     quick: bool
 
     def order(self) -> Comparison:
-        """The places of the methods by their time to the target; none for what did not get there."""
+        """Build the table that ranks the methods by time to the target error. Methods that miss it get no rank."""
         times = [self._time(method, machines) for _, method, machines in ORDER]
         reached = sorted(time for time in times if time is not None)
         entries = [
             Entry(
                 name,
-                _said(method, machines),
+                _format_run_label(method, machines),
                 place,
                 () if time is None else (reached.index(time) + 1,),
-                self._how(method, machines) if time is None else f"simulated, {time:.1f} s",
+                self._describe_progress(method, machines) if time is None else f"simulated, {time:.1f} s",
             )
             for place, ((name, method, machines), time) in enumerate(zip(ORDER, times, strict=True), 1)
         ]
-        return Comparison("Order", f"The fastest first; ours by the time to {GOAL}", "place", tuple(entries), digits=0)
+        return Comparison("Order", f"Ranking by time to {GOAL} test error", "place", tuple(entries), digits=0)
 
     def times(self) -> Comparison:
-        """Seconds to the target of every method on all of its numbers of machines."""
+        """Build the table of seconds to the target error for every method and machine count."""
         entries = []
         for method in METHODS:
             for machines in method.of(quick=self.quick):
                 time = self._time(method, machines)
                 ours = () if time is None else (time,)
-                entries.append(Entry(_count(machines), method.name, None, ours, self._how(method, machines)))
+                entries.append(
+                    Entry(
+                        _format_machines(machines), method.name, None, ours, self._describe_progress(method, machines)
+                    )
+                )
         return Comparison("Time against machines", f"Seconds to a test error of {GOAL}", "s", tuple(entries))
 
     def curves(self) -> Picture:
-        """Error against time."""
+        """Build the figure of test error against simulated time."""
         lines = []
         for _, method, machines in reversed(ORDER):
             epochs = self._epochs(method, machines)
             seconds = tuple(float(epoch["virtual_clock"]) for epoch in epochs)
             errors = tuple(100 * float(epoch["test_error"]) for epoch in epochs)
-            lines.append(Series(_said(method, machines), seconds, errors))
+            lines.append(Series(_format_run_label(method, machines), seconds, errors))
         panel = ChartSpec(
             tuple(lines),
             Axis("seconds since the warm start", log=True),
-            Axis("test error, %", log=True, from_zero=True),
+            Axis("test error (%)", log=True, from_zero=True),
         )
-        return Picture("error-against-time", "Error against time", (panel,))
+        return Picture("error-against-time", "Test error against time", (panel,))
 
     def machines(self) -> Picture:
-        """Time to the target against machines."""
+        """Build the figure of time to the target error against the number of machines."""
         lines = []
         for method in METHODS:
             times = {machines: self._time(method, machines) for machines in method.of(quick=self.quick)}
             reached = {machines: time for machines, time in times.items() if time is not None}
             lines.append(Series(method.name, tuple(reached), tuple(reached.values())))
         panel = ChartSpec(
-            tuple(lines), Axis("machines that compute", log=True), Axis(f"seconds to {GOAL}", log=True, from_zero=True)
+            tuple(lines), Axis("worker machines", log=True), Axis(f"seconds to {GOAL}", log=True, from_zero=True)
         )
         return Picture("time-against-machines", f"Time to a test error of {GOAL}", (panel,))
 
-    def _how(self, method: Method, machines: int) -> str:
-        """How long it took to the target, or how far it came without."""
+    def _describe_progress(self, method: Method, machines: int) -> str:
+        """Return a table note with the epoch that reached the target error, or the final error if none did."""
         errors = [epoch["test_error"] for epoch in self._epochs(method, machines)]
         reached = next((number for number, error in enumerate(errors, 1) if error <= TARGET), None)
         if reached is None:
-            return f"simulated, {100 * errors[-1]:.1f} % after epoch {len(errors)}"
-        return f"simulated, in epoch {reached}"
+            return f"simulated, {100 * errors[-1]:.1f}% after epoch {len(errors)}"
+        return f"simulated, reached in epoch {reached}"
 
     def _time(self, method: Method, machines: int) -> float | None:
         seconds: float | None = self.outcomes[run(method, machines).name].rows[0]["seconds_to_target"]
@@ -218,9 +239,9 @@ class _Found:
         return self.outcomes[run(method, machines).name].epochs[str(machines)]
 
 
-def _said(method: Method, machines: int) -> str:
-    return f"{method.name}, {_count(machines)}"
+def _format_run_label(method: Method, machines: int) -> str:
+    return f"{method.name}, {_format_machines(machines)}"
 
 
-def _count(machines: int) -> str:
+def _format_machines(machines: int) -> str:
     return "1 machine" if machines == 1 else f"{machines} machines"

@@ -1,7 +1,7 @@
-"""What one replica gains from several machines: the paper's speech network, and locally connected ones for pictures.
+"""Model-parallel speed-ups in Dean et al. 2012, for the paper's speech network and locally connected image networks.
 
-Their machines are not in what we have of the paper. Those of distbelief-2012 have one fitted speed, by which the speech
-network is as fast on 8 of them as in the paper; what pictures gain follows from it.
+Our copy of the paper does not describe its machines. The cluster distbelief-2012 has one fitted speed, chosen so that
+the speech network matches the paper's speed-up on 8 machines. The speed-ups of the image networks follow from it.
 """
 
 from collections.abc import Mapping
@@ -11,42 +11,42 @@ from anabranch.experiments.findings import Comparison, Picture
 from anabranch.experiments.model_parallelism import Shared
 from anabranch.utils.charts import Axis, ChartSpec, Series
 
-WHERE = ("--cluster", "distbelief-2012", "--tasks-per-node", "1")
+CLUSTER_ARGUMENTS = ("--cluster", "distbelief-2012", "--tasks-per-node", "1")
 
 
-def _pictures(name: str, folder: str, filters: int, paper: Mapping[int, float], said: Mapping[int, str]) -> Shared:
-    """Three layers of 81 rows, so that 3, 9, 27 and 81 machines have equal parts of each."""
+def _make_image_benchmark(
+    name: str, folder: str, filters: int, paper: Mapping[int, float], remarks: Mapping[int, str]
+) -> Shared:
+    """Return the benchmark for three layers with 81 rows each, which divide evenly over 3, 9, 27 and 81 machines."""
     above = f"local{filters}@9p4"
     model = f"cnn:3x180x180-local{filters}@20s2-{above}-{above}-avg9-100"
-    return Shared(name, folder, model, WHERE, (1, 3, 9, 27, 81), "machine", 8, paper, said)
+    return Shared(name, folder, model, CLUSTER_ARGUMENTS, (1, 3, 9, 27, 81), "machine", 8, paper, remarks)
 
 
 SPEECH = Shared(
     "speech, 42 million weights",
     "shared-speech",
     "mlp:440-2560-2560-2560-2560-8192",
-    WHERE,
+    CLUSTER_ARGUMENTS,
     (1, 2, 4, 8, 16, 32),
     "machine",
     5,
     {8: 2.2},
-    {8: "2.2, to which the machines' speed is fitted", 16: "slower than on 8", 32: "slower than on 8"},
+    {8: "2.2, used to fit the machine speed", 16: "slower than on 8", 32: "slower than on 8"},
 )
-PICTURES = _pictures("pictures, 1.7 billion weights", "shared-pictures", 36, {81: 12.0}, {81: "above 12"})
-FEWER = _pictures("pictures, 0.13 billion weights", "shared-fewer-weights", 8, {}, {})
+PICTURES = _make_image_benchmark("images, 1.7 billion weights", "shared-pictures", 36, {81: 12.0}, {81: "above 12"})
+FEWER = _make_image_benchmark("images, 0.13 billion weights", "shared-fewer-weights", 8, {}, {})
 SHARED = (SPEECH, PICTURES, FEWER)
 
 
 def speed_ups(outcomes: Mapping[str, Outcome]) -> Comparison:
-    """Of all networks on all numbers of machines."""
-    entries = [entry for one in SHARED for entry in one.entries(outcomes)]
+    """Build the table of model-parallel speed-ups for every network and machine count."""
+    entries = [entry for benchmark in SHARED for entry in benchmark.entries(outcomes)]
     return Comparison("Model parallelism", "Speed-up of one replica on several machines", "times", tuple(entries), 1)
 
 
 def picture(outcomes: Mapping[str, Outcome]) -> Picture:
-    """Speed-up against machines."""
-    lines: list[Series] = [line for one in SHARED for line in one.lines(outcomes)]
-    panel = ChartSpec(
-        tuple(lines), Axis("machines of one replica", log=True), Axis("speed-up", log=True, from_zero=True)
-    )
+    """Build the figure of model-parallel speed-up against the number of machines."""
+    lines: list[Series] = [line for benchmark in SHARED for line in benchmark.lines(outcomes)]
+    panel = ChartSpec(tuple(lines), Axis("machines per replica", log=True), Axis("speed-up", log=True, from_zero=True))
     return Picture("model-parallelism", "Speed-up of one replica on several machines", (panel,))

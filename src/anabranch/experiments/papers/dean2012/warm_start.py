@@ -1,6 +1,6 @@
-"""The state from which all methods begin: a small sigmoid network after an epoch of plain SGD on one machine.
+"""Common warm start for all methods: a small sigmoid network after one epoch of plain SGD on one machine.
 
-Each strategy's own `--warm-start` would make another one, with that method's rate, rule and order of the data.
+`--warm-start` is not used because its result depends on each strategy's learning rate, optimizer and data order.
 """
 
 from copy import deepcopy
@@ -19,7 +19,7 @@ BATCH, RATE = 50, 0.3
 
 
 def network() -> nn.Module:
-    """For `--model`: a copy of its own for every worker."""
+    """Return a new copy of the warm-started network. Stored command lines pass this function as `--model`."""
     return deepcopy(_trained())
 
 

@@ -1,8 +1,8 @@
 """De Filippo De Grazia, Stoianov & Zorzi 2012, "Parallelization of deep networks": Figures 1, 2a and 2b.
 
-A deep belief network on MNIST, its layers trained on 1 to 40 cores: for 50 epochs each, or until convergence; the
-follow-up that the paper reports in words; and what keeps the error of one worker on 40. Where we differ from the paper:
-docs/degrazia2012.md.
+The layers of a deep belief network are trained on MNIST on 1 to 40 cores, either for 50 epochs each or until
+convergence. The experiment also covers a follow-up study that the paper describes without numbers, and settings with
+which 40 workers match the test error of one. docs/degrazia2012.md lists the differences from the paper.
 """
 
 from collections import Counter
@@ -17,17 +17,18 @@ from anabranch.experiments.papers.degrazia2012.cells import EPOCHS, Extent, Reci
 from anabranch.experiments.papers.degrazia2012.tables import all_pictures
 from anabranch.objectives import Precision
 
-FALLING = ("--schedule", "cosine")  # the learning rate, to zero
-BEST = Recipe("batch 12, rate falling", ("--batch-size", "12", *FALLING), 12)
+COSINE_DECAY = ("--schedule", "cosine")  # Decays the learning rate to zero.
+BEST = Recipe("batch 12, rate falling", ("--batch-size", "12", *COSINE_DECAY), 12)
 RECIPES = (
     Recipe("batch 12", ("--batch-size", "12"), 12),
-    Recipe("rate falling", FALLING, 125),
+    Recipe("rate falling", COSINE_DECAY, 125),
     BEST,
-    Recipe("preset, rate falling, 1 worker", FALLING, 125, workers=1),
+    Recipe("preset, rate falling, 1 worker", COSINE_DECAY, 125, workers=1),
 )
-"""What keeps one worker's error on 40: each ingredient alone, and both; docs/degrazia2012.md has what else was tried.
+"""Settings that aim to match one worker's test error on 40 workers: each change separately, and both together.
 
-The last row is for fairness: what the falling rate does for one worker."""
+The last recipe is a control that applies the learning rate decay to one worker. docs/degrazia2012.md lists the other
+settings that were tried."""
 
 NETWORKS = Repeats(5, "networks")
 
@@ -59,64 +60,64 @@ QUICK = Extent(
 )
 
 NOTES = (
-    "Errors and epochs are those of real training, with all workers simulated in one process (MPI gives the same "
-    "weights, bit for bit). Times are virtual, of the cluster padova-2012, whose speeds were fitted to the paper's "
-    "16,500 s and 900 s: these two agree by construction; what lies between, and the times until convergence, follow.",
-    "The paper gives figures for 1 and 40 cores alone; what is between was read off no picture.",
-    "The convergence criterion's constant is ours, for the paper does not give its own. Fine-tuning has a fixed length "
-    "under both criteria, where the paper stops it by the error.",
-    "The paper leaves fine-tuning open. Ours has dropout, which the paper cannot have had; that and its rate were "
-    "chosen by the test error, which is somewhat flattered by that.",
-    "The simulated cluster charges a core by its matrix products, not by its passes over the weights, of which small "
-    "minibatches make more: the times of the recipes are lower bounds.",
+    "Test errors and epoch counts come from real training, with all workers simulated in one process. MPI gives "
+    "bitwise identical weights. Times are simulated on the cluster padova-2012, whose speeds were fitted to the "
+    "paper's 16,500 s and 900 s. These two times therefore agree by construction; all other times are predictions.",
+    "The paper gives numbers only for 1 and 40 cores. We did not read intermediate values off its plots.",
+    "We chose the convergence threshold because the paper does not give one. Fine-tuning has a fixed length under both "
+    "stopping criteria, whereas the paper stops it based on the error.",
+    "The paper does not specify its fine-tuning. Ours uses dropout, which the paper cannot have used. Dropout and its "
+    "rate were selected by test error, so the test errors are slightly optimistic.",
+    "The cost model counts matmuls but not weight updates, which are more frequent with small minibatches. The times "
+    "of the recipes are therefore lower bounds.",
 )
 
 
 @dataclass(frozen=True)
 class DeGrazia2012:
-    """The experiment."""
+    """Reproduction of De Filippo De Grazia et al. 2012: data-parallel training of a deep belief network."""
 
     title: str = "De Filippo De Grazia, Stoianov & Zorzi 2012, Parallelization of deep networks"
     cuts: tuple[str, ...] = (
         "one network instead of five",
-        "5 epochs of pretraining and 3 of fine-tuning instead of 50 and 30 (times are still those of 50)",
-        "1 and 40 workers instead of seven counts",
-        "a looser criterion (20 % a step, at most 6 epochs): its times do not compare with the paper's",
-        "a follow-up of four runs instead of 27",
+        "5 pretraining and 3 fine-tuning epochs instead of 50 and 30 (times are still reported for 50)",
+        "1 and 40 workers instead of seven worker counts",
+        "a looser convergence criterion (20% tolerance, at most 6 epochs), so its times differ from the paper's",
+        "four follow-up runs instead of 27",
         f"one recipe instead of {len(RECIPES)}",
     )
     repeats: Repeats | None = NETWORKS
     fixed_dtype: Precision | None = None
 
     def cells(self, scope: Scope) -> list[Cell]:
-        """All runs: both criteria, the follow-up, the recipes, what times them, and two that are measured."""
+        """Return the training runs, the timing simulations and the two runs that are timed with MPI."""
         return all_cells(_extent(scope))
 
     def findings(self, outcomes: Mapping[str, Outcome], scope: Scope) -> Findings:
-        """The figures as tables and pictures."""
+        """Build the tables and figures for the paper's Figures 1 and 2, the follow-up study and the recipes."""
         extent = _extent(scope)
-        found = whole(
+        comparisons = whole(
             lambda: tables.figure_1(outcomes, extent),
             lambda: tables.figure_2(outcomes, extent),
             lambda: tables.follow_up(outcomes, extent),
             lambda: tables.improved(outcomes, extent),
             lambda: tables.two_workers(outcomes, measured=extent.measured),
         )
-        by_name = Known((table.name, table) for table in found)
-        found += whole(lambda: [tables.exponents(by_name, extent)])
-        return Findings(tuple(found), all_pictures(by_name, extent), (*NOTES, *_observed(outcomes, extent)))
+        by_name = Known((table.name, table) for table in comparisons)
+        comparisons += whole(lambda: [tables.exponents(by_name, extent)])
+        return Findings(tuple(comparisons), all_pictures(by_name, extent), (*NOTES, *_describe_runs(outcomes, extent)))
 
 
-def _observed(outcomes: Mapping[str, Outcome], extent: Extent) -> list[str]:
-    """What of the runs themselves one must know to judge the figures."""
+def _describe_runs(outcomes: Mapping[str, Outcome], extent: Extent) -> list[str]:
+    """Return notes on the training precision and on layers that reached the epoch limit before converging."""
     runs = [run for name, run in outcomes.items() if run.summary and not name.startswith("measured")]
-    arithmetic = Counter(str(run.summary["dtype"]) for run in runs)
-    text = [f"Arithmetic of the training: {', '.join(f'{name} ({count} runs)' for name, count in arithmetic.items())}."]
+    dtype_counts = Counter(str(run.summary["dtype"]) for run in runs)
+    notes = [f"Training precision: {', '.join(f'{name} ({count} runs)' for name, count in dtype_counts.items())}."]
     stopped = [run for name, run in outcomes.items() if name.startswith(("convergence", "first-layer"))]
     layers = [epochs for run in stopped for epochs in epochs_of_layers(run)]
-    if ended := sum(epochs >= extent.limit for epochs in layers):
-        text.append(f"{ended} of {len(layers)} layers went on to the limit of {extent.limit} epochs.")
-    return text
+    if at_limit := sum(epochs >= extent.limit for epochs in layers):
+        notes.append(f"{at_limit} of {len(layers)} layers reached the limit of {extent.limit} epochs.")
+    return notes
 
 
 def _extent(scope: Scope) -> Extent:

@@ -1,7 +1,7 @@
-"""De Filippo De Grazia, Stoianov & Zorzi 2012: tables and figures, with the paper's values beside ours.
+"""Tables and figures that compare the results of De Filippo De Grazia, Stoianov & Zorzi 2012 with the reproduction.
 
-All counts of workers are simulated, in one process: the errors are of real training, the times are virtual, of the
-cluster padova-2012. What was measured on this machine says so.
+All worker counts are simulated in one process. Test errors come from real training, and times are simulated on the
+cluster padova-2012. Rows that were measured on this machine are labeled as such.
 """
 
 from collections.abc import Mapping, Sequence
@@ -28,13 +28,13 @@ from anabranch.utils.formatting import counted
 
 FIXED_ERROR, FIXED_SECONDS = {1: 1.14, MANY: 1.62}, {1: 16_500.0, MANY: 900.0}
 CONVERGED_ERROR, CONVERGED_SECONDS = {1: 1.25, MANY: 1.57}, {1: 6_700.0, MANY: 1_100.0}
-EXPONENT = -0.86  # of Figure 1's times
+EXPONENT = -0.86  # Power-law exponent of time against workers in the paper's Figure 1.
 TRAINED, SIMULATED, MEASURED = "trained, workers simulated", "simulated, padova-2012", "measured on this machine"
-NEAR = 0.1  # points above one worker that a recipe may cost
+NEAR = 0.1  # Acceptable increase in test error over one worker, in percentage points.
 
 
 def figure_1(outcomes: Mapping[str, Outcome], extent: Extent) -> list[Comparison]:
-    """A fixed number of epochs: errors, times."""
+    """Build the test error and time tables for the paper's Figure 1 (fixed number of epochs)."""
     seconds = virtual_seconds(outcomes["time"])
     errors = [
         Entry(counted(n, "worker"), "error", FIXED_ERROR.get(n), fixed_errors(outcomes, extent, n), TRAINED)
@@ -44,26 +44,30 @@ def figure_1(outcomes: Mapping[str, Outcome], extent: Extent) -> list[Comparison
         Entry(counted(n, "worker"), "time", FIXED_SECONDS.get(n), (EPOCHS * sum(seconds[n]),), SIMULATED)
         for n in extent.counts
     ]
-    epochs = f"{extent.epochs} epochs a layer"
+    epochs = f"{extent.epochs} epochs per layer"
     return [
         Comparison("Figure 1, error", f"Test error after {epochs}", "%", tuple(errors)),
-        Comparison("Figure 1, time", f"Pretraining, {EPOCHS} epochs a layer", "s", tuple(times), digits=0),
+        Comparison("Figure 1, time", f"Pretraining time, {EPOCHS} epochs per layer", "s", tuple(times), digits=0),
     ]
 
 
 def figure_2(outcomes: Mapping[str, Outcome], extent: Extent) -> list[Comparison]:
-    """Until convergence: errors, times, and both by layer."""
+    """Build the tables for the paper's Figure 2 (training until convergence): test error, time and epochs."""
     seconds, errors, times, by_layer, epochs = virtual_seconds(outcomes["time"]), [], [], [], []
     for n in extent.converging:
         runs = converged(outcomes, extent, n)
-        found = tuple(percent_wrong(run) for run in runs)
-        errors.append(Entry(counted(n, "worker"), "error", CONVERGED_ERROR.get(n), found, TRAINED))
-        spent = [[c * s for c, s in zip(epochs_of_layers(run), seconds[n], strict=True)] for run in runs]
-        times.append(Entry(counted(n, "worker"), "time", CONVERGED_SECONDS.get(n), tuple(map(sum, spent)), SIMULATED))
-        for at, layer in enumerate(LAYERS):
-            label = "" if at else counted(n, "worker")
-            by_layer.append(Entry(label, layer, None, tuple(one[at] for one in spent), SIMULATED))
-            lengths = tuple(float(epochs_of_layers(run)[at]) for run in runs)
+        test_errors = tuple(percent_wrong(run) for run in runs)
+        errors.append(Entry(counted(n, "worker"), "error", CONVERGED_ERROR.get(n), test_errors, TRAINED))
+        layer_seconds = [[c * s for c, s in zip(epochs_of_layers(run), seconds[n], strict=True)] for run in runs]
+        times.append(
+            Entry(counted(n, "worker"), "time", CONVERGED_SECONDS.get(n), tuple(map(sum, layer_seconds)), SIMULATED)
+        )
+        for index, layer in enumerate(LAYERS):
+            label = "" if index else counted(n, "worker")
+            by_layer.append(
+                Entry(label, layer, None, tuple(run_seconds[index] for run_seconds in layer_seconds), SIMULATED)
+            )
+            lengths = tuple(float(epochs_of_layers(run)[index]) for run in runs)
             epochs.append(Entry(label, layer, None, lengths, TRAINED))
     return [
         Comparison("Figure 2a, error", "Test error after convergence", "%", tuple(errors)),
@@ -74,112 +78,119 @@ def figure_2(outcomes: Mapping[str, Outcome], extent: Extent) -> list[Comparison
 
 
 def follow_up(outcomes: Mapping[str, Outcome], extent: Extent) -> list[Comparison]:
-    """Epochs of the first layer against minibatch x workers, and the error that they end with."""
+    """Build the tables of the first layer's epochs to convergence and final error, by batch size and worker count."""
     epochs, errors = [], []
     for batch, n in pairs(extent):
-        runs = [outcomes[cells.first_layer(extent, batch, n, at).name] for at in range(extent.repeats)]
+        runs = [outcomes[cells.first_layer(extent, batch, n, seed).name] for seed in range(extent.repeats)]
         label, series = f"{batch} x {n} = {batch * n}", counted(n, "worker")
         epochs.append(Entry(label, series, None, tuple(float(epochs_of_layers(run)[0]) for run in runs), TRAINED))
         errors.append(Entry(label, series, None, tuple(reconstruction_errors(run)[0] for run in runs), TRAINED))
-    title = "First layer, minibatch x workers"
+    title = "First layer, batch size x workers"
     return [
         Comparison("Follow-up, epochs", f"{title}: epochs until convergence", "epochs", tuple(epochs), digits=1),
-        Comparison("Follow-up, error", f"{title}: reconstruction error then", "squared error", tuple(errors)),
+        Comparison("Follow-up, error", f"{title}: final reconstruction error", "squared error", tuple(errors)),
     ]
 
 
 def exponents(tables: Mapping[str, Comparison], extent: Extent) -> Comparison:
-    """Of the curves in `tables`, which are straight lines where both axes are logarithmic."""
+    """Build the table of power-law exponents fitted to the time and epoch curves in `tables`."""
     entries = []
     for name, counts, paper in (("Figure 1", extent.counts, EXPONENT), ("Figure 2a", extent.converging, None)):
         means = [mean(entry.ours) for entry in tables[f"{name}, time"].entries]
         entries.append(Entry(f"{name}: time against workers", "", paper, (exponent(counts, means),), SIMULATED))
     means = [mean(entry.ours) for entry in tables["Follow-up, epochs"].entries]
-    products = [batch * n for batch, n in pairs(extent)]
-    label = "Follow-up: epochs against minibatch x workers"
-    entries.append(Entry(label, "", None, (exponent(products, means),), TRAINED))
-    return Comparison("Exponents", "Least squares of the logarithms", "power", tuple(entries))
+    global_batches = [batch * n for batch, n in pairs(extent)]
+    label = "Follow-up: epochs against batch size x workers"
+    entries.append(Entry(label, "", None, (exponent(global_batches, means),), TRAINED))
+    return Comparison("Exponents", "Power laws fitted by least squares on log-log axes", "power", tuple(entries))
 
 
 def two_workers(outcomes: Mapping[str, Outcome], *, measured: bool) -> list[Comparison]:
-    """Two workers on MPI, on this machine's own cores if they were `measured`, beside the simulated ones."""
+    """Build the tables of the speed-up of two workers: simulated, and also timed with MPI if `measured` is set."""
     virtual = {n: sum(seconds) for n, seconds in virtual_seconds(outcomes["time"]).items()}
     simulated = Entry("2 workers", "the paper's cluster", None, (virtual[1] / virtual[2],), SIMULATED)
-    found, ratios = [], [simulated]
+    tables, ratios = [], [simulated]
     if measured:
         wall = {n: wall_seconds(outcomes[cells.measured(n).name]) for n in (1, 2)}
         epoch = [Entry(counted(n, "worker"), "this machine", None, (wall[n],), MEASURED) for n in (1, 2)]
-        found.append(Comparison("Measured", "An epoch of each layer on MPI, float32", "s", tuple(epoch)))
+        tables.append(Comparison("Measured", "Time per epoch of all layers with MPI, float32", "s", tuple(epoch)))
         first = Entry("2 workers", "this machine, MPI", None, (wall[1] / wall[2],), MEASURED)
         ratios = [first, replace(simulated, label="")]
-    return [*found, Comparison("Two workers", "Speed-up over one", "times", tuple(ratios))]
+    return [*tables, Comparison("Two workers", "Speed-up over one worker", "times", tuple(ratios))]
 
 
 def improved(outcomes: Mapping[str, Outcome], extent: Extent) -> list[Comparison]:
-    """40 workers with other options: error, its distance to one worker's, and the time of an epoch."""
-    alone, seconds = fixed_errors(outcomes, extent, 1), virtual_seconds(outcomes["time"])
-    found = {f"preset, {counted(n, 'worker')}": fixed_errors(outcomes, extent, n) for n in (1, MANY)}
-    virtual = dict(zip(found, (sum(seconds[n]) for n in (1, MANY)), strict=True))
+    """Build the tables of each recipe's test error, error increase over one worker and time per epoch."""
+    baseline, seconds = fixed_errors(outcomes, extent, 1), virtual_seconds(outcomes["time"])
+    errors_by_recipe = {f"preset, {counted(n, 'worker')}": fixed_errors(outcomes, extent, n) for n in (1, MANY)}
+    virtual = dict(zip(errors_by_recipe, (sum(seconds[n]) for n in (1, MANY)), strict=True))
     for recipe in extent.recipes:
-        runs = [outcomes[cells.improved(extent, recipe, at).name] for at in range(extent.networks)]
-        found[recipe.name] = tuple(percent_wrong(run) for run in runs)
-        virtual[recipe.name] = sum(virtual_seconds(outcomes[cells.improved_timing(recipe).name])[recipe.workers])
-    errors = [Entry(name, "error", None, ours, TRAINED) for name, ours in found.items()]
-    gaps = {name: tuple(many - one for many, one in zip(ours, alone, strict=True)) for name, ours in found.items()}
-    del gaps["preset, 1 worker"]
-    above = [Entry(name, "error", None, gap, _near(mean(gap))) for name, gap in gaps.items()]
-    times = [Entry(name, "time", None, (virtual[name],), SIMULATED) for name in found]
-    title = f"{MANY} workers unless said, {extent.epochs} epochs a layer"
+        runs = [outcomes[cells.improved(extent, recipe, seed).name] for seed in range(extent.networks)]
+        errors_by_recipe[recipe.label] = tuple(percent_wrong(run) for run in runs)
+        virtual[recipe.label] = sum(virtual_seconds(outcomes[cells.improved_timing(recipe).name])[recipe.workers])
+    errors = [Entry(name, "error", None, ours, TRAINED) for name, ours in errors_by_recipe.items()]
+    increases = {
+        name: tuple(error - baseline_error for error, baseline_error in zip(ours, baseline, strict=True))
+        for name, ours in errors_by_recipe.items()
+    }
+    del increases["preset, 1 worker"]
+    above = [
+        Entry(name, "error", None, increase, _describe_increase(mean(increase))) for name, increase in increases.items()
+    ]
+    times = [Entry(name, "time", None, (virtual[name],), SIMULATED) for name in errors_by_recipe]
+    title = f"{MANY} workers unless stated, {extent.epochs} epochs per layer"
     return [
         Comparison("Improved recipe, error", f"Test error, {title}", "%", tuple(errors)),
         Comparison(
-            "Improved recipe, loss", f"Above the error of the preset on 1 worker, {title}", "points", tuple(above)
+            "Improved recipe, loss", f"Test error increase over the preset on 1 worker, {title}", "points", tuple(above)
         ),
-        Comparison("Improved recipe, time", "An epoch of each layer", "s", tuple(times), digits=1),
+        Comparison("Improved recipe, time", "Time per epoch of all layers", "s", tuple(times), digits=1),
     ]
 
 
 def fixed_errors(outcomes: Mapping[str, Outcome], extent: Extent, workers: int) -> tuple[float, ...]:
-    """Figure 1's errors of all networks."""
-    runs = (outcomes[cells.fixed(extent, workers, at).name] for at in range(extent.networks))
+    """Return the test error in percent of each network that was trained for a fixed number of epochs."""
+    runs = (outcomes[cells.fixed(extent, workers, seed).name] for seed in range(extent.networks))
     return tuple(percent_wrong(run) for run in runs)
 
 
 def converged(outcomes: Mapping[str, Outcome], extent: Extent, workers: int) -> list[Outcome]:
-    """Figure 2's runs of all networks."""
-    return [outcomes[cells.converging(extent, workers, at).name] for at in range(extent.networks)]
+    """Return the outcome of each network that was trained until convergence on `workers` workers."""
+    return [outcomes[cells.converging(extent, workers, seed).name] for seed in range(extent.networks)]
 
 
 def pairs(extent: Extent) -> list[tuple[int, int]]:
-    """The follow-up's minibatches and numbers of workers."""
+    """Return the (batch size, worker count) pairs of the follow-up study."""
     return [(batch, n) for n in extent.spread for batch in extent.batches]
 
 
-def _near(gap: float) -> str:
-    # Rounded: errors are whole numbers of examples, and 1.35 - 1.25 is more than 0.1 in binary.
+def _describe_increase(gap: float) -> str:
+    # Round first: in floating point, 1.35 - 1.25 is slightly more than 0.1.
     return f"within {NEAR} points" if round(gap, 6) <= NEAR else f"more than {NEAR} points"
 
 
-ERROR, SECONDS = "test error, %", "seconds of pretraining (simulated)"
+ERROR, SECONDS = "test error (%)", "pretraining time (simulated seconds)"
 
 
 def all_pictures(tables: Mapping[str, Comparison], extent: Extent) -> tuple[Picture, ...]:
-    """Figures 1, 2a and 2b, the follow-up, and the recipes."""
+    """Build every figure whose tables are available: Figures 1, 2a and 2b, the follow-up study and the recipes."""
     paper_1, paper_2 = (FIXED_ERROR, FIXED_SECONDS), (CONVERGED_ERROR, CONVERGED_SECONDS)
-    title_1 = f"Error after {extent.epochs} epochs a layer, and RBM training time"
-    title_2 = "The same until convergence"
+    title_1 = f"Test error and pretraining time with {extent.epochs} epochs per layer"
+    title_2 = "Test error and pretraining time when training until convergence"
     return tuple(
         whole(
-            lambda: [_both("figure-1", title_1, tables, "Figure 1", extent.counts, paper_1)],
-            lambda: [_both("figure-2a", title_2, tables, "Figure 2a", extent.converging, paper_2)],
-            lambda: [_by_layer(tables, extent)],
-            lambda: [_follow_up(tables, extent)],
-            lambda: [_recipes(tables)],
+            lambda: [_build_error_and_time_figure("figure-1", title_1, tables, "Figure 1", extent.counts, paper_1)],
+            lambda: [
+                _build_error_and_time_figure("figure-2a", title_2, tables, "Figure 2a", extent.converging, paper_2)
+            ],
+            lambda: [_build_layer_figure(tables, extent)],
+            lambda: [_build_follow_up_figure(tables, extent)],
+            lambda: [_build_recipe_figure(tables)],
         )
     )
 
 
-def _both(
+def _build_error_and_time_figure(
     name: str,
     title: str,
     tables: Mapping[str, Comparison],
@@ -189,10 +200,10 @@ def _both(
 ) -> Picture:
     errors, seconds = (
         (
-            Series("paper", tuple(known), tuple(known.values()), reference=True),
-            _line("ours", counts, tables[table].entries),
+            Series("paper", tuple(published), tuple(published.values()), reference=True),
+            _build_series("ours", counts, tables[table].entries),
         )
-        for known, table in zip(paper, (f"{figure}, error", f"{figure}, time"), strict=True)
+        for published, table in zip(paper, (f"{figure}, error", f"{figure}, time"), strict=True)
     )
     panels = (
         ChartSpec(errors, Axis("workers", log=True), Axis(ERROR, from_zero=True)),
@@ -201,46 +212,51 @@ def _both(
     return Picture(name, title, panels)
 
 
-def _by_layer(tables: Mapping[str, Comparison], extent: Extent) -> Picture:
+def _build_layer_figure(tables: Mapping[str, Comparison], extent: Extent) -> Picture:
     seconds, epochs = (
-        tuple(_line(layer, extent.converging, _series(tables[name], layer)) for layer in LAYERS)
+        tuple(_build_series(layer, extent.converging, _select_entries(tables[name], layer)) for layer in LAYERS)
         for name in ("Figure 2b", "Figure 2b, epochs")
     )
     panels = (
         ChartSpec(seconds, Axis("workers", log=True), Axis(SECONDS, log=True, from_zero=True)),
         ChartSpec(epochs, Axis("workers", log=True), Axis("epochs", from_zero=True)),
     )
-    return Picture("figure-2b", "Each layer until convergence", panels)
+    return Picture("figure-2b", "Time and epochs until convergence, by layer", panels)
 
 
-def _follow_up(tables: Mapping[str, Comparison], extent: Extent) -> Picture:
+def _build_follow_up_figure(tables: Mapping[str, Comparison], extent: Extent) -> Picture:
     def lines(table: Comparison) -> tuple[Series, ...]:
-        found = []
+        series = []
         for n in extent.spread:
-            products = [batch * workers for batch, workers in pairs(extent) if workers == n]
-            found.append(_line(counted(n, "worker"), products, _series(table, counted(n, "worker"))))
-        return tuple(found)
+            global_batches = [batch * workers for batch, workers in pairs(extent) if workers == n]
+            series.append(
+                _build_series(counted(n, "worker"), global_batches, _select_entries(table, counted(n, "worker")))
+            )
+        return tuple(series)
 
-    x, epochs, errors = "minibatch x workers", tables["Follow-up, epochs"], tables["Follow-up, error"]
+    x, epochs, errors = "batch size x workers", tables["Follow-up, epochs"], tables["Follow-up, error"]
     panels = (
         ChartSpec(lines(epochs), Axis(x, log=True), Axis("epochs until convergence", from_zero=True)),
-        ChartSpec(lines(errors), Axis(x, log=True), Axis("reconstruction error then", from_zero=True)),
+        ChartSpec(lines(errors), Axis(x, log=True), Axis("final reconstruction error", from_zero=True)),
     )
-    return Picture("follow-up", "Convergence of the first layer against minibatch x workers", panels)
+    return Picture("follow-up", "Convergence of the first layer against batch size x workers", panels)
 
 
-def _recipes(tables: Mapping[str, Comparison]) -> Picture:
+def _build_recipe_figure(tables: Mapping[str, Comparison]) -> Picture:
     errors, times = tables["Improved recipe, error"], tables["Improved recipe, time"]
-    lines = [_line(entry.label, time.ours, (entry,)) for entry, time in zip(errors.entries, times.entries, strict=True)]
+    lines = [
+        _build_series(entry.label, time.ours, (entry,))
+        for entry, time in zip(errors.entries, times.entries, strict=True)
+    ]
     panel = ChartSpec(
-        tuple(lines), Axis("seconds of an epoch of each layer (simulated)", log=True), Axis(ERROR, from_zero=True)
+        tuple(lines), Axis("time per epoch of all layers (simulated seconds)", log=True), Axis(ERROR, from_zero=True)
     )
-    return Picture("improved-recipe", "Recipes: error against time", (panel,))
+    return Picture("improved-recipe", "Test error against time for each recipe", (panel,))
 
 
-def _series(table: Comparison, name: str) -> list[Entry]:
+def _select_entries(table: Comparison, name: str) -> list[Entry]:
     return [entry for entry in table.entries if entry.series == name]
 
 
-def _line(name: str, x: Sequence[float], entries: Sequence[Entry]) -> Series:
+def _build_series(name: str, x: Sequence[float], entries: Sequence[Entry]) -> Series:
     return Series(name, tuple(x), *averages([entry.ours for entry in entries]))

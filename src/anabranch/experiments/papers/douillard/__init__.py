@@ -1,1 +1,1 @@
-"""Streaming and Decoupled DiLoCo: their tables in virtual time, and the loss of a small transformer."""
+"""Reproductions of Streaming DiLoCo and Decoupled DiLoCo: simulated times, and the loss of a small transformer."""

@@ -1,4 +1,4 @@
-"""Douillard et al. 2025 and 2026: Table 1 of each, and what the methods cost a small transformer in loss."""
+"""Douillard et al. 2025 and 2026: Table 1 of each paper, and the test loss of a small transformer with each method."""
 
 import json
 import re
@@ -14,36 +14,40 @@ from anabranch.utils.charts import Axis, ChartSpec, Series
 
 Methods = Mapping[str, dict[str, Any]]
 SEEDS = Repeats(3, "seeds")
-_LOSS = (
-    "The transformer has half a million weights, and learns the bytes of Python's standard library on 4 simulated "
-    "sites "
-    "(1 Gbit/s, 50 ms). All methods have one learning rate, which was chosen for allreduce, and H = 16."
+LABELS = {"decoupled, one away for 3 s": "decoupled, one worker offline for 3 s"}
+"""Display labels for names that cannot change, because the names of stored runs are derived from them."""
+_TRANSFORMER_NOTE = (
+    "The transformer has half a million weights and is trained on the bytes of Python's standard library at 4 "
+    "simulated sites (1 Gbit/s, 50 ms). All methods use H = 16 and the same learning rate, tuned for allreduce."
 )
 
 
-def _cell(label: str, function: str, cost: float, **arguments: Any) -> Cell:
+def _make_cell(label: str, function: str, cost: float, **arguments: Any) -> Cell:
     name = re.sub(r"\W+", "-", f"{function} {label}".lower())
     return Cell(name, (MODULE, f"{__package__}.trials", function, json.dumps(arguments)), cost)
 
 
-def _trained(methods: Methods, scope: Scope) -> dict[str, list[Cell]]:
+def _make_training_cells(methods: Methods, scope: Scope) -> dict[str, list[Cell]]:
     seeds, epochs = range(scope.repeats or (1 if scope.quick else SEEDS.count)), 8 if scope.quick else 32
     return {
-        label: [_cell(f"{label} {epochs} {seed}", "loss", epochs, **how, epochs=epochs, seed=seed) for seed in seeds]
-        for label, how in methods.items()
+        LABELS.get(label, label): [
+            _make_cell(f"{label} {epochs} {seed}", "loss", epochs, **settings, epochs=epochs, seed=seed)
+            for seed in seeds
+        ]
+        for label, settings in methods.items()
     }
 
 
-def _losses(methods: Methods, outcomes: Mapping[str, Outcome], scope: Scope) -> list[Comparison]:
+def _build_loss_tables(methods: Methods, outcomes: Mapping[str, Outcome], scope: Scope) -> list[Comparison]:
     def entries(key: str) -> tuple[Entry, ...]:
         return tuple(
             Entry(label, "transformer", None, tuple(outcomes[cell.name].rows[0][key] for cell in cells), "trained")
-            for label, cells in _trained(methods, scope).items()
+            for label, cells in _make_training_cells(methods, scope).items()
         )
 
     return [
-        Comparison("Loss", "Of held-out text, after equally many examples", "bits a byte", entries("bits"), 3),
-        Comparison("Time", "Of that training, in virtual time", "s", entries("seconds"), 1),
+        Comparison("Loss", "Test loss after the same number of examples", "bits per byte", entries("bits"), 3),
+        Comparison("Time", "Simulated training time of the transformer", "s", entries("seconds"), 1),
     ]
 
 
@@ -67,42 +71,50 @@ _TRAINED_2025 = {
 
 @dataclass(frozen=True)
 class Douillard2025:
-    """The experiment."""
+    """Reproduction of Streaming DiLoCo (Douillard et al. 2025): training time, network traffic and test loss."""
 
     title: str = "Douillard et al. 2025, Streaming DiLoCo with overlapping communication"
-    cuts: tuple[str, ...] = ("the transformer makes 256 steps in place of 1,024, with one seed",)
+    cuts: tuple[str, ...] = ("256 transformer steps instead of 1,024, with one seed",)
     repeats: Repeats | None = SEEDS
     fixed_dtype: Precision | None = "float32"
 
     def cells(self, scope: Scope) -> list[Cell]:
-        """A billion weights, timed; and the transformer."""
-        return [*self._timed(), *(cell for cells in _trained(_TRAINED_2025, scope).values() for cell in cells)]
+        """Return the timing runs for a model with a billion weights, and the training runs of the transformer."""
+        return [
+            *self._make_timing_cells(),
+            *(cell for cells in _make_training_cells(_TRAINED_2025, scope).values() for cell in cells),
+        ]
 
     def findings(self, outcomes: Mapping[str, Outcome], scope: Scope) -> Findings:
-        """Hours, traffic and losses."""
+        """Build the tables of training hours, network traffic and test loss."""
 
         def table(unit: str) -> Comparison:
-            rows = zip(_TIMED, _TABLE_2025[unit], self._timed(), strict=True)
+            rows = zip(_TIMED, _TABLE_2025[unit], self._make_timing_cells(), strict=True)
             entries = (
                 Entry(a, "1 Gbit/s", b, (outcomes[cell.name].rows[0][unit],), "simulated") for a, b, cell in rows
             )
-            return Comparison(f"Table 1, {unit}", f"The {unit} for a billion weights", unit, tuple(entries))
+            return Comparison(f"Table 1, {unit}", f"Total {unit} to train a billion weights", unit, tuple(entries))
 
-        tables = whole(lambda: list(map(table, _TABLE_2025)), lambda: _losses(_TRAINED_2025, outcomes, scope))
+        tables = whole(
+            lambda: list(map(table, _TABLE_2025)), lambda: _build_loss_tables(_TRAINED_2025, outcomes, scope)
+        )
         notes = (
-            "From the paper are the 0.67 hours of computing, two replicas, H, the 8 fragments and τ. We assume 24,000 "
-            "steps and gradients of 16 bits, which we chose knowing its 109 hours.",
-            "The paper's column says terabytes. We read terabits: 441 terabytes would take 980 hours at 1 Gbit/s.",
-            _LOSS,
+            "The 0.67 hours of compute, the two replicas, H, the 8 fragments and τ come from the paper. We assume "
+            "24,000 steps and 16-bit gradients, and chose both knowing the paper's result of 109 hours.",
+            "The paper labels its traffic column terabytes. We interpret it as terabits, because 441 terabytes would "
+            "take 980 hours at 1 Gbit/s.",
+            _TRANSFORMER_NOTE,
         )
         return Findings(tuple(tables), (), notes)
 
-    def _timed(self) -> list[Cell]:
-        return [_cell(label, "hours", 1, **how, **_BILLION) for label, how in _TIMED.items()]
+    def _make_timing_cells(self) -> list[Cell]:
+        return [_make_cell(label, "hours", 1, **settings, **_BILLION) for label, settings in _TIMED.items()]
 
 
 CHIPS = (150_000, 300_000, 600_000, 1_200_000, 2_400_000)
-_BETWEEN = [365 * 86_400 / chips for chips in CHIPS]  # seconds between failures, of which a chip has one a year
+_FAILURE_INTERVALS = [
+    365 * 86_400 / chips for chips in CHIPS
+]  # Mean seconds between failures if each chip fails once a year.
 _RIGID, _ELASTIC = (72, 57, 38, 27, 18), (88, 80, 69, 58, 40)
 _TABLE_2026 = {
     "rigid": (1, _RIGID),
@@ -121,56 +133,69 @@ _TRAINED_2026 = {
 
 
 def fitted_pause(row: tuple[int, ...]) -> int:
-    """The whole seconds c of a failure for which goodput = m / (m + c) comes nearest to a row of one learner."""
+    """Fit the downtime per failure, in integer seconds, to a single-learner row of the paper's goodput table.
+
+    The model is goodput = m / (m + c), where m is the mean time between failures and c is the downtime.
+    """
     return min(
-        range(1, 200), key=lambda c: sum((100 * m / (m + c) - g) ** 2 for m, g in zip(_BETWEEN, row, strict=True))
+        range(1, 200),
+        key=lambda c: sum((100 * m / (m + c) - g) ** 2 for m, g in zip(_FAILURE_INTERVALS, row, strict=True)),
     )
 
 
 @dataclass(frozen=True)
 class Douillard2026:
-    """The experiment."""
+    """Reproduction of Decoupled DiLoCo (Douillard et al. 2026): goodput under hardware failures, and test loss."""
 
     title: str = "Douillard et al. 2026, Decoupled DiLoCo for resilient distributed pre-training"
-    cuts: tuple[str, ...] = (*Douillard2025.cuts, "a goodput is that of 8,000 steps in place of 80,000")
+    cuts: tuple[str, ...] = (*Douillard2025.cuts, "goodput over 8,000 steps instead of 80,000")
     repeats: Repeats | None = SEEDS
     fixed_dtype: Precision | None = "float32"
 
     def cells(self, scope: Scope) -> list[Cell]:
-        """A row of the table each; and the transformer."""
-        trained = _trained(_TRAINED_2026, scope).values()
-        return [*(self._row(label, scope) for label in _TABLE_2026), *(cell for cells in trained for cell in cells)]
+        """Return one run per row of the paper's goodput table, and the training runs of the transformer."""
+        trained = _make_training_cells(_TRAINED_2026, scope).values()
+        return [
+            *(self._make_goodput_cell(label, scope) for label in _TABLE_2026),
+            *(cell for cells in trained for cell in cells),
+        ]
 
     def findings(self, outcomes: Mapping[str, Outcome], scope: Scope) -> Findings:
-        """Goodputs and losses."""
+        """Build the goodput table and figure, and the tables of the transformer's test loss and training time."""
 
         def ours(label: str) -> tuple[float, ...]:
-            return tuple(row["goodput"] for row in outcomes[self._row(label, scope).name].rows)
+            return tuple(row["goodput"] for row in outcomes[self._make_goodput_cell(label, scope).name].rows)
 
         def table() -> list[Comparison]:
             entries = [
-                Entry(f"{label}, {chips:,} chips", "foretold" if learners > 1 else "fitted", paper, (own,), "simulated")
+                Entry(
+                    f"{label}, {chips:,} chips",
+                    "predicted" if learners > 1 else "fitted",
+                    paper,
+                    (goodput,),
+                    "simulated",
+                )
                 for label, (learners, row) in _TABLE_2026.items()
-                for chips, paper, own in zip(CHIPS, row, ours(label), strict=True)
+                for chips, paper, goodput in zip(CHIPS, row, ours(label), strict=True)
             ]
-            return [Comparison("Table 1", "Goodput, where a chip fails once a year", "%", tuple(entries), 0)]
+            return [Comparison("Table 1", "Goodput when each chip fails once a year", "%", tuple(entries), 0)]
 
         def picture() -> list[Picture]:
-            shown, millions = ("1 learner", "4 learners", "16 learners"), tuple(chips / 1e6 for chips in CHIPS)
-            lines = [Series(label, millions, ours(label)) for label in shown]
-            lines += [Series(f"{label}, paper", millions, _TABLE_2026[label][1], reference=True) for label in shown]
-            chart = ChartSpec(tuple(lines), Axis("million chips"), Axis("goodput, %", from_zero=True))
+            plotted, millions = ("1 learner", "4 learners", "16 learners"), tuple(chips / 1e6 for chips in CHIPS)
+            lines = [Series(label, millions, ours(label)) for label in plotted]
+            lines += [Series(f"{label}, paper", millions, _TABLE_2026[label][1], reference=True) for label in plotted]
+            chart = ChartSpec(tuple(lines), Axis("million chips"), Axis("goodput (%)", from_zero=True))
             return [Picture("goodput", "Goodput under failures", (chart,))]
 
-        fit = (
-            f"A failure stops its learner for {fitted_pause(_ELASTIC)} s, fitted to the row of 1 learner "
-            f"({fitted_pause(_RIGID)} s to the rigid one). The other rows follow from running the strategy, with steps "
-            "of 2 s and free messages. The paper's slices, which stay away for longer, are not modelled."
+        fit_note = (
+            f"Each failure pauses its learner for {fitted_pause(_ELASTIC)} s, fitted to the paper's row for 1 learner "
+            f"({fitted_pause(_RIGID)} s for the rigid row). The other rows are predicted by running the strategy with "
+            "2 s steps and no communication cost. The paper's longer outages of individual slices are not modeled."
         )
-        tables = whole(table, lambda: _losses(_TRAINED_2026, outcomes, scope))
-        return Findings(tuple(tables), tuple(whole(picture)), (fit, _LOSS))
+        tables = whole(table, lambda: _build_loss_tables(_TRAINED_2026, outcomes, scope))
+        return Findings(tuple(tables), tuple(whole(picture)), (fit_note, _TRANSFORMER_NOTE))
 
-    def _row(self, label: str, scope: Scope) -> Cell:
+    def _make_goodput_cell(self, label: str, scope: Scope) -> Cell:
         pause, steps = fitted_pause(_RIGID if label == "rigid" else _ELASTIC), 8000 if scope.quick else 80_000
-        how = {"learners": _TABLE_2026[label][0], "between": _BETWEEN, "pause": pause, "steps": steps}
-        return _cell(f"{label} {steps}", "goodput", steps / 2000, **how)
+        settings = {"learners": _TABLE_2026[label][0], "between": _FAILURE_INTERVALS, "pause": pause, "steps": steps}
+        return _make_cell(f"{label} {steps}", "goodput", steps / 2000, **settings)

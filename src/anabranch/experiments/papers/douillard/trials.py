@@ -1,4 +1,8 @@
-"""The runs of both papers, which no command of ours can describe:  python -m … FUNCTION JSON --out FOLDER."""
+"""Runs for the two DiLoCo papers that no `anabranch` command can express.
+
+Usage: `python -m anabranch.experiments.papers.douillard.trials FUNCTION JSON --out FOLDER`. Stored command lines
+contain this module's name, the FUNCTION names and the parameter names, so none of them may change.
+"""
 
 import json
 import math
@@ -27,17 +31,17 @@ from anabranch.training.run_directory import SweepDirectory
 from anabranch.utils.files import make_folder, write_json
 
 BYTES = 256
-START = 0.02  # standard deviation of the initial weights
+INIT_STD = 0.02  # standard deviation of the initial weights
 
 
 class Decoder(nn.Module):
-    """From bytes [batch, time] to logits of each next one [batch, time, 256]. Normalised before each part (pre-norm).
+    """Pre-norm transformer that maps bytes [batch, time] to next-byte logits [batch, time, 256].
 
     Args:
-        width: of the stream.
-        layers: of attention, each with its perceptron.
-        heads: of attention.
-        length: the most bytes of a window.
+        width: Size of the residual stream.
+        layers: Number of transformer blocks.
+        heads: Number of attention heads.
+        length: Maximum sequence length in bytes.
     """
 
     def __init__(self, width: int, layers: int, heads: int, length: int) -> None:
@@ -47,18 +51,20 @@ class Decoder(nn.Module):
         self.norm, self.top = nn.LayerNorm(width), nn.Linear(width, BYTES, bias=False)
         for name, parameter in self.named_parameters():
             if parameter.dim() > 1:
-                # What is added to the stream begins the smaller, the more layers add to it (Radford et al. 2019).
-                nn.init.normal_(parameter, std=START / (2 * layers) ** 0.5 if name.endswith("out.weight") else START)
+                # Residual projections are scaled down with depth (Radford et al. 2019).
+                nn.init.normal_(
+                    parameter, std=INIT_STD / (2 * layers) ** 0.5 if name.endswith("out.weight") else INIT_STD
+                )
 
     def forward(self, x: Tensor) -> Tensor:
-        """Logits of the byte after each of `x` [batch, time] int64."""
+        """Return the next-byte logits for the int64 input `x` of shape [batch, time]."""
         stream = self.bytes(x) + self.places(torch.arange(x.shape[1], device=x.device))
         logits: Tensor = self.top(self.norm(self.layers(stream)))
         return logits
 
 
 class Layer(nn.Module):
-    """Causal attention, and a perceptron for each byte; both add to the stream [batch, time, width]."""
+    """Transformer block: causal self-attention and an MLP, each with a residual connection."""
 
     def __init__(self, width: int, heads: int) -> None:
         super().__init__()
@@ -68,49 +74,47 @@ class Layer(nn.Module):
         self.perceptron_in, self.perceptron_out = nn.Linear(width, 4 * width), nn.Linear(4 * width, width)
 
     def forward(self, stream: Tensor) -> Tensor:
-        """The stream with what this layer adds."""
+        """Apply the block to a residual stream of shape [batch, time, width]."""
         batch, time, width = stream.shape
-        joined = self.queries_keys_values(self.attention_norm(stream))
-        q, k, v = joined.view(batch, time, 3, self.heads, -1).permute(2, 0, 3, 1, 4)
-        heard = F.scaled_dot_product_attention(q, k, v, is_causal=True)
-        stream = stream + self.attention_out(heard.transpose(1, 2).reshape(batch, time, width))
+        qkv = self.queries_keys_values(self.attention_norm(stream))
+        q, k, v = qkv.view(batch, time, 3, self.heads, -1).permute(2, 0, 3, 1, 4)
+        attended = F.scaled_dot_product_attention(q, k, v, is_causal=True)
+        stream = stream + self.attention_out(attended.transpose(1, 2).reshape(batch, time, width))
         return torch.add(stream, self.perceptron_out(F.gelu(self.perceptron_in(self.perceptron_norm(stream)))))
 
 
-def cross_entropy(logits: Tensor, following: Tensor) -> Tensor:
-    """Nats a byte: the mean over the batch and its places."""
-    return F.cross_entropy(logits.flatten(0, 1), following.flatten())
+def cross_entropy(logits: Tensor, targets: Tensor) -> Tensor:
+    """Return the cross-entropy in nats per byte, averaged over the batch and all positions."""
+    return F.cross_entropy(logits.flatten(0, 1), targets.flatten())
 
 
-# Plain text that every Python has: the sources of its standard library, as bytes, in windows of one length.
-
-
-LEFT_OUT = {"test", "tests", "idle_test", "site-packages", "dist-packages"}  # folders
-HELD_OUT = 10  # one file of so many is not learnt from
-PARTS = ("learnt", "tuning", "judging")
+EXCLUDED_FOLDERS = {"test", "tests", "idle_test", "site-packages", "dist-packages"}
+HELD_OUT = 10  # Every tenth file is excluded from training.
+SPLITS = ("train", "validation", "test")
 
 
 @cache
-def sources(part: str) -> Tensor:
-    """The bytes [n] uint8 of one of `PARTS`, file after file by their names.
+def sources(split: str) -> Tensor:
+    """Return the "train", "validation" or "test" split of Python's standard library source as a uint8 tensor.
 
-    Of each ten files nine are learnt from; the tenth is for the choice of options and for the final judgement by turns.
+    This corpus needs no download. Files are concatenated in name order. Nine of every ten files are used for training,
+    and the tenth goes alternately to the validation and the test set.
     """
     folder = Path(sysconfig.get_paths()["stdlib"])
-    files = [path for path in folder.rglob("*.py") if not LEFT_OUT & set(path.relative_to(folder).parts[:-1])]
+    files = [path for path in folder.rglob("*.py") if not EXCLUDED_FOLDERS & set(path.relative_to(folder).parts[:-1])]
     names = sorted(files, key=lambda path: path.relative_to(folder).as_posix())
-    chosen = [path for number, path in enumerate(names) if _part(number) == part]
-    return torch.frombuffer(bytearray(b"".join(path.read_bytes() for path in chosen)), dtype=torch.uint8)
+    split_files = [path for number, path in enumerate(names) if _assign_split(number) == split]
+    return torch.frombuffer(bytearray(b"".join(path.read_bytes() for path in split_files)), dtype=torch.uint8)
 
 
-def _part(number: int) -> str:
+def _assign_split(number: int) -> str:
     if number % HELD_OUT:
-        return "learnt"
-    return PARTS[1 + number // HELD_OUT % 2]
+        return "train"
+    return SPLITS[1 + number // HELD_OUT % 2]
 
 
 class Windows(Dataset[tuple[Tensor, Tensor]]):
-    """So many windows of `text` [n], each drawn anew whenever it is asked for: its bytes, and for each the next one."""
+    """Dataset of `count` random windows of `text`, as (input bytes, next bytes). Every access draws a new window."""
 
     def __init__(self, text: Tensor, count: int, length: int) -> None:
         self._text, self._count, self._length = text, count, length
@@ -126,51 +130,61 @@ class Windows(Dataset[tuple[Tensor, Tensor]]):
 
 
 def spread(text: Tensor, count: int, length: int) -> tuple[Tensor, Tensor]:
-    """So many windows at equal distances: their bytes and the next ones, [count, length] each."""
+    """Return `count` evenly spaced windows of `text` as (input bytes, next bytes), each of shape [count, length]."""
     starts: Sequence[int] = torch.linspace(0, len(text) - length - 1, count).long().tolist()
     return pair(torch.stack([text[start : start + length + 1] for start in starts]))
 
 
 def pair(window: Tensor) -> tuple[Tensor, Tensor]:
-    """The bytes of windows [..., length + 1] but the last, and but the first, int64 [..., length]."""
+    """Split windows [..., length + 1] into int64 inputs and next-byte targets, each of shape [..., length]."""
     return window[..., :-1].long(), window[..., 1:].long()
 
 
 Row = dict[str, float]
-SHRUNK = 1000  # times fewer weights on a wire as many times as slow: the same times, with fewer messages to simulate
-WORKERS, BATCH, STEPS, LENGTH = 4, 2, 32, 64  # of the transformer: windows of a step, steps of an epoch, bytes
+SCALE_DOWN = (
+    1000  # Dividing model size and bandwidth by this factor keeps the times and needs fewer simulated messages.
+)
+WORKERS, BATCH, STEPS, LENGTH = 4, 2, 32, 64  # Workers, windows per step, steps per epoch and bytes per window.
 
 
 def hours(name: str, options: dict[str, Any], weights: int, steps: int, step_seconds: float) -> Row:
-    """What two replicas at 1 Gbit/s take, and one of them sends, from 200 steps in the midst of a run."""
-    sites = _sites(Link(0.0, 1e9 / 8 / SHRUNK))
+    """Estimate the training hours of two replicas at 1 Gbit/s, and the terabits that each replica sends.
+
+    Both are extrapolated from 200 steps in the middle of a run.
+    """
+    sites = _make_cluster(Link(0.0, 1e9 / 8 / SCALE_DOWN))
     short, long = (
-        _timed(name, options, sites, 2, weights // SHRUNK, count, step_seconds)[0].ledger.account(0)
+        _simulate_timing(name, options, sites, 2, weights // SCALE_DOWN, count, step_seconds)[0].ledger.account(0)
         for count in (200, 400)
     )
     seconds, sent = (long.clock - short.clock) * steps / 200, (long.sent - short.sent) * steps / 200
-    return {"hours": seconds / 3600, "terabits": 8 * sent * SHRUNK / 1e12}
+    return {"hours": seconds / 3600, "terabits": 8 * sent * SCALE_DOWN / 1e12}
 
 
 def goodput(learners: int, between: list[float], pause: float, steps: int) -> list[Row]:
-    """The part of the time that goes to steps, for each mean of the seconds `between` two failures of the cluster."""
+    """Simulate the percentage of time spent on training steps, for each mean time between failures in `between`."""
     rows, name, step_seconds = [], "allreduce" if learners == 1 else "decoupled-diloco", 2.0
     for seed, mean in enumerate(between):
-        law = Straggling("pauses", every=mean * learners + pause, seconds=pause)
-        sites = replace(_sites(Link(0.0, 1e9)), stragglers=(law,), seed=seed)
-        _, ends = _timed(name, {}, sites, learners, 100, steps // learners, step_seconds)
-        rows.append({"goodput": 100 * step_seconds * sum(map(len, ends)) / sum(own[-1] for own in ends)})
+        pauses = Straggling("pauses", every=mean * learners + pause, seconds=pause)
+        sites = replace(_make_cluster(Link(0.0, 1e9)), stragglers=(pauses,), seed=seed)
+        _, ends = _simulate_timing(name, {}, sites, learners, 100, steps // learners, step_seconds)
+        rows.append(
+            {"goodput": 100 * step_seconds * sum(map(len, ends)) / sum(worker_ends[-1] for worker_ends in ends)}
+        )
     return rows
 
 
 def loss(name: str, options: dict[str, Any], epochs: int, seed: int, away: float = 0.0) -> Row:
-    """Of a transformer on held-out text; one worker may be `away` for so many virtual seconds."""
+    """Train the transformer and return its test loss in bits per byte and the simulated training time.
+
+    If `away` is positive, one worker goes offline for that many simulated seconds.
+    """
     torch.manual_seed(seed)
     sites, rule = load_cluster("sites-1g"), Rule("adamw", 1.2e-3, schedule="cosine", epochs=epochs, warm_up=1)
     trained = fit(
         Decoder(128, 2, 4, LENGTH),
-        Windows(sources("learnt"), WORKERS * BATCH * STEPS, LENGTH),
-        test=spread(sources("judging"), 256, LENGTH),
+        Windows(sources("train"), WORKERS * BATCH * STEPS, LENGTH),
+        test=spread(sources("test"), 256, LENGTH),
         loss=cross_entropy,
         strategy=strategy(name, rule, options),
         workers=WORKERS,
@@ -184,32 +198,32 @@ def loss(name: str, options: dict[str, Any], epochs: int, seed: int, away: float
     return {"bits": (trained.test_loss or math.nan) / math.log(2), "seconds": trained.virtual_seconds or math.nan}
 
 
-def _sites(link: Link) -> Cluster:
+def _make_cluster(link: Link) -> Cluster:
     sites = load_cluster("sites-1g")
     return replace(sites, network=replace(sites.network, between=link))
 
 
-def _timed(
+def _simulate_timing(
     name: str, options: dict[str, Any], sites: Cluster, workers: int, weights: int, steps: int, seconds: float
 ) -> tuple[SimulatedWorld, list[list[float]]]:
-    """The world in which the strategy has run without the mathematics, and when each worker's steps ended."""
-    chosen = strategy(name, DEFAULT_RULE, options)
-    servers = int(capabilities_of(chosen).asynchronous)
-    places = Placement(sites.nodes, servers + workers, 1)
+    """Run a strategy in timing-only mode. Return the simulated world and the end time of each worker's steps."""
+    instance = strategy(name, DEFAULT_RULE, options)
+    servers = int(capabilities_of(instance).asynchronous)
+    placement = Placement(sites.nodes, servers + workers, 1)
 
     def program(comm: SimulatedCommunicator) -> list[float]:
-        pace = Pace(sites if comm.rank >= servers else replace(sites, stragglers=()), places, comm.rank)
+        pace = Pace(sites if comm.rank >= servers else replace(sites, stragglers=()), placement, comm.rank)
         objective = Charged(Uncomputed(weights, torch.float32), comm, pace, lambda *_: seconds, lambda _: 0.0)
         task = Task(objective, Shard.at(Lengths(steps * workers), comm, servers, 1, 0), FixedEpochs(1))
-        return [comm.clock() for _ in chosen.run(task, comm)]
+        return [comm.clock() for _ in instance.run(task, comm)]
 
-    world = SimulatedWorld(servers + workers, NetworkCosts(sites, places))
+    world = SimulatedWorld(servers + workers, NetworkCosts(sites, placement))
     return world, world.run(program)[servers:]
 
 
 if __name__ == "__main__":
     function, arguments, _, out = sys.argv[1:]
     trials: dict[str, Callable[..., Row | list[Row]]] = {"hours": hours, "goodput": goodput, "loss": loss}
-    found = trials[function](**json.loads(arguments))
+    trial_result = trials[function](**json.loads(arguments))
     make_folder(Path(out))
-    write_json(SweepDirectory(Path(out)).results, found if isinstance(found, list) else [found])
+    write_json(SweepDirectory(Path(out)).results, trial_result if isinstance(trial_result, list) else [trial_result])

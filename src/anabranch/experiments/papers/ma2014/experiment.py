@@ -1,8 +1,9 @@
 """Ma 2014, "Parallel implementation of deep learning using MPI" (slides): a hundred iterations, and Tables 1 and 2.
 
-Algorithm 4 (get, compute, update, put) is `fetch-put`. Table 1 fixes two nodes and raises the tasks on each; Table 2
-fixes two tasks a node and adds nodes; both give the time to 90 % accuracy on MNIST. The slides name neither network nor
-minibatch nor rate: ours were chosen in trials (docs/ma2014.md), which also says what stays fast beyond twenty cores.
+The slides' Algorithm 4 (get, compute, update, put) is the strategy `fetch-put`. Table 1 uses two nodes and varies the
+tasks per node. Table 2 uses two tasks per node and varies the nodes. Both report the time to 90% accuracy on MNIST. The
+slides specify no network, batch size or learning rate, so we chose them in preliminary runs. docs/ma2014.md describes
+those runs and the strategies that keep scaling beyond 20 cores.
 """
 
 from collections.abc import Mapping, Sequence
@@ -38,77 +39,79 @@ TABLES: dict[str, dict[int, tuple[float, float]]] = {
         32: (856, 5.2054),
     },
 }
-"""Seconds and speed-up against cores: Table 1, Table 2."""
-LINEAR_UNTIL = 10  # partitions: "the speed-up is not increasing linearly" after about so many
+"""Seconds and speed-up by core count, from the slides' Table 1 (two nodes) and Table 2 (two tasks per node)."""
+LAYOUT_LABELS = {NODES: "two nodes", TASKS: "two tasks per node"}
+LINEAR_UNTIL = 10  # The slides say that "the speed-up is not increasing linearly" beyond about 10 partitions.
 
 ITERATIONS = 100
 
 NOTES = (
-    "The slides name neither network nor minibatch nor rate. Ours are 784-500 and a classifier, minibatches of 20 on "
-    "each worker, one epoch of contrastive divergence, then back-propagation at a rate of 0.3 until 90 %.",
-    "All times are those of the simulated cluster ccr-2014, unless they are measured. Its speed was fitted to another "
-    "network, so seconds cannot be compared; speed-ups can.",
-    "Speed-ups are against one core without momentum, which reaches 90 % in its first epoch of fine-tuning. Errors are "
-    "measured after epochs, so that times come in steps of an epoch, and every run is one run with one seed.",
-    "Ma's algorithm has no momentum. Where a row does not name one, other strategies have none either: they are on its "
-    "terms then. All rates are 0.3, which was chosen by the test error of the first epochs on 32 cores.",
-    "Ma's Algorithm 1 draws binary reconstructions, and so do the rows with his figures. The other strategies, and "
-    "fetch-put beside them, take their probabilities.",
-    "A hundred iterations are read as 100 epochs over the divided data. One was simulated, without the mathematics, "
-    "for all take the same time. The slides have curves without numbers.",
+    "The slides specify no network, batch size or learning rate. We use a 784-500 RBM with a classifier and 20 "
+    "examples per worker and step. One epoch of contrastive divergence is followed by back-propagation with learning "
+    "rate 0.3 until 90% accuracy.",
+    "Times are simulated on the cluster ccr-2014 unless marked as measured. Its speed was fitted to a different "
+    "network, so speed-ups are comparable with the slides but seconds are not.",
+    "Speed-ups are relative to one core without momentum, which reaches 90% in its first fine-tuning epoch. Accuracy "
+    "is evaluated after each epoch, so times have a resolution of one epoch. Each result uses one seed.",
+    "Ma's algorithm has no momentum, so the other strategies use none unless the row says so. All learning rates are "
+    "0.3, selected by the test error of the first epochs on 32 cores.",
+    'Ma\'s Algorithm 1 samples binary reconstructions, as do the rows labeled "fetch-put, drawn". All other rows use '
+    "the reconstruction probabilities.",
+    "We interpret the slides' 100 iterations as 100 epochs over the partitioned data. All epochs take the same time, "
+    "so one was simulated in timing-only mode. The slides show these curves without numbers.",
 )
 
 
 @dataclass(frozen=True)
 class Ma2014:
-    """The experiment."""
+    """Reproduction of Ma 2014: scaling of asynchronous SGD with a one-sided parameter server."""
 
     title: str = "Ma 2014, Parallel implementation of deep learning using MPI"
     cuts: tuple[str, ...] = (
-        "4, 16 and 32 cores instead of eight numbers",
-        "two nodes with 4 and 32 cores alone",
-        "of the other strategies the fastest alone, with momentum and without",
+        "4, 16 and 32 cores instead of eight core counts",
+        "only 4 and 32 cores on two nodes",
+        "only the fastest alternative strategy, with and without momentum",
     )
     repeats: Repeats | None = None
     fixed_dtype: Precision | None = "float32"
 
     def cells(self, scope: Scope) -> list[Cell]:
-        """All runs: one core, both tables, other strategies, and a hundred iterations, simulated and measured."""
+        """Return the single-core baseline, the runs of both tables, the other strategies and the timing runs."""
         quick = scope.quick
-        found = [runs.learning(MA, TASKS, 1)]
-        found += [runs.learning(MA, fixed, cores) for fixed in TABLES for cores in runs.cores(MA, fixed, quick)]
+        cells = [runs.learning(MA, TASKS, 1)]
+        cells += [runs.learning(MA, layout, cores) for layout in TABLES for cores in runs.cores(MA, layout, quick)]
         for method in runs.others(quick):
-            found += [runs.learning(method, TASKS, cores) for cores in runs.cores(method, TASKS, quick)]
-        found += [runs.shared(), *([runs.measured(1), runs.measured(2)] if scope.measured else [])]
-        return list({cell.name: cell for cell in found}.values())  # two nodes with two tasks each are in both tables
+            cells += [runs.learning(method, TASKS, cores) for cores in runs.cores(method, TASKS, quick)]
+        cells += [runs.shared(), *([runs.measured(1), runs.measured(2)] if scope.measured else [])]
+        return list({cell.name: cell for cell in cells}.values())  # two nodes with two tasks each are in both tables
 
     def findings(self, outcomes: Mapping[str, Outcome], scope: Scope) -> Findings:
-        """Both tables as seconds and speed-ups, the other strategies, and all curves."""
-        found = _Found(outcomes, scope.quick, scope.measured)
+        """Build the time and speed-up tables and figures for Ma's algorithm and the other strategies."""
+        builder = _ResultBuilder(outcomes, scope.quick, scope.measured)
         others = runs.others(scope.quick)
         tables = whole(
-            lambda: [found.iterations()],
-            lambda: found.both("Table 1", NODES.capitalize(), found.rows(MA, NODES)),
-            lambda: found.both("Table 2", TASKS.capitalize(), found.rows(MA, TASKS)),
-            lambda: found.both(
+            lambda: [builder.iterations()],
+            lambda: builder.both("Table 1", "Two nodes", builder.rows(MA, NODES)),
+            lambda: builder.both("Table 2", "Two tasks per node", builder.rows(MA, TASKS)),
+            lambda: builder.both(
                 "Beyond 20 cores",
-                f"Other strategies, {TASKS}",
-                [row for method in others for row in found.rows(method, TASKS)],
+                "Other strategies, two tasks per node",
+                [row for method in others for row in builder.rows(method, TASKS)],
             ),
         )
         pictures = whole(
-            lambda: [found.hundred()],
-            lambda: [found.curves("fixed-nodes", "Two nodes, accuracy > 90 %", (NODES,))],
-            lambda: [found.curves("fixed-tasks-per-node", "Two tasks a node, accuracy > 90 %", (TASKS,))],
-            lambda: [found.curves("all", "All cores, accuracy > 90 %", tuple(TABLES))],
-            lambda: [found.strategies()],
+            lambda: [builder.hundred()],
+            lambda: [builder.curves("fixed-nodes", "Time to 90% accuracy, two nodes", (NODES,))],
+            lambda: [builder.curves("fixed-tasks-per-node", "Time to 90% accuracy, two tasks per node", (TASKS,))],
+            lambda: [builder.curves("all", "Time to 90% accuracy, both node layouts", tuple(TABLES))],
+            lambda: [builder.strategies()],
         )
         return Findings(tuple(tables), tuple(pictures), NOTES)
 
 
 @dataclass(frozen=True)
 class _Row:
-    """A row of a table: what was run, and what the slides say."""
+    """Table row: the configuration of a run, and the time and speed-up that the slides report for it."""
 
     method: Method
     fixed: str
@@ -118,54 +121,60 @@ class _Row:
 
 
 @dataclass(frozen=True)
-class _Found:
-    """What the runs come to."""
+class _ResultBuilder:
+    """Builder of the tables and figures of Ma 2014 from finished runs."""
 
     outcomes: Mapping[str, Outcome]
     quick: bool
     measured: bool
 
     def iterations(self) -> Comparison:
-        """Cores against speed-up, with a fixed amount of work."""
+        """Build the table of speed-up by core count for a fixed amount of work."""
         entries = []
         if self.measured:
-            entries.append(Entry("2 cores", "", None, (self._measured(),), "measured on MPI, this machine"))
-        entries += [Entry(f"{n} cores", "", None, (up,), "simulated") for n, up in self._shared_speed_ups().items()]
-        title = f"{ITERATIONS} iterations, two tasks a node: speed-up, against one core"
+            entries.append(
+                Entry("2 cores", "", None, (self._compute_measured_speed_up(),), "measured on MPI, this machine")
+            )
+        entries += [
+            Entry(f"{n} cores", "", None, (up,), "simulated") for n, up in self._compute_fixed_work_speed_ups().items()
+        ]
+        title = f"Speed-up over one core for {ITERATIONS} iterations, two tasks per node"
         return Comparison("Cores vs speed-up", title, "times", tuple(entries))
 
-    def rows(self, method: Method, fixed: str) -> list[_Row]:
-        """Of a table; the slides have figures of Ma's algorithm alone."""
-        theirs = TABLES[fixed] if method is MA else {}
+    def rows(self, method: Method, layout: str) -> list[_Row]:
+        """Return one table row per core count. Only the rows of Ma's algorithm have published values."""
+        published = TABLES[layout] if method is MA else {}
         return [
-            _Row(method, fixed, cores, *theirs.get(cores, (None, None)))
-            for cores in runs.cores(method, fixed, self.quick)
+            _Row(method, layout, cores, *published.get(cores, (None, None)))
+            for cores in runs.cores(method, layout, self.quick)
         ]
 
     def both(self, name: str, title: str, rows: Sequence[_Row]) -> tuple[Comparison, Comparison]:
-        """Time to the target, with the epochs that it took, and speed-up."""
+        """Build two tables from `rows`: the time to 90% accuracy, and the speed-up over one core."""
         seconds, speed_ups = [], []
         for row in rows:
             label, series, key = f"{row.cores} cores", row.method.name, (row.method, row.fixed, row.cores)
-            seconds.append(Entry(label, series, row.seconds, _known(self._time(*key)), self._when(*key)))
-            speed_ups.append(Entry(label, series, row.speed_up, _known(self._speed_up(*key)), "simulated"))
+            seconds.append(
+                Entry(label, series, row.seconds, _to_tuple(self._time(*key)), self._describe_progress(*key))
+            )
+            speed_ups.append(Entry(label, series, row.speed_up, _to_tuple(self._speed_up(*key)), "simulated"))
         return (
-            Comparison(name, f"{title}: seconds to 90 %", "s", tuple(seconds)),
-            Comparison(f"{name}, speed-up", f"{title}: speed-up, against one core", "times", tuple(speed_ups)),
+            Comparison(name, f"{title}: time to 90% accuracy", "s", tuple(seconds)),
+            Comparison(f"{name}, speed-up", f"{title}: speed-up over one core", "times", tuple(speed_ups)),
         )
 
     def hundred(self) -> Picture:
-        """Cores against time and speed-up, with a fixed amount of work."""
+        """Build the figure of time and speed-up against cores for a fixed amount of work."""
         rows = self.outcomes[runs.shared().name].rows
         cores = tuple(row["workers"] for row in rows)
         time = Series("simulated", cores, tuple(ITERATIONS * row["virtual_seconds"] for row in rows))
-        ours = self._shared_speed_ups()
-        said = Series(
+        ours = self._compute_fixed_work_speed_ups()
+        reference = Series(
             f"slides: nearly linear to about {LINEAR_UNTIL}", (1, LINEAR_UNTIL), (1, LINEAR_UNTIL), reference=True
         )
-        lines = [said, Series("simulated", tuple(ours), tuple(ours.values()))]
+        lines = [reference, Series("simulated", tuple(ours), tuple(ours.values()))]
         if self.measured:
-            lines.append(Series("measured on MPI", (1, 2), (1, self._measured())))
+            lines.append(Series("measured on MPI", (1, 2), (1, self._compute_measured_speed_up())))
         panels = (
             ChartSpec((time,), Axis("cores"), Axis("seconds", from_zero=True)),
             ChartSpec(tuple(lines), Axis("cores"), Axis("speed-up", from_zero=True)),
@@ -173,64 +182,74 @@ class _Found:
         return Picture("hundred-iterations", f"{ITERATIONS} iterations", panels)
 
     def curves(self, name: str, title: str, layouts: tuple[str, ...]) -> Picture:
-        """Cores against time, theirs and ours apart since seconds cannot be compared, and against speed-up."""
-        theirs, ours, speed_ups = [], [], []
-        for fixed in layouts:
-            cores, figures = tuple(TABLES[fixed]), TABLES[fixed].values()
-            theirs.append(Series(f"Ma, {fixed}", cores, tuple(seconds for seconds, _ in figures), reference=True))
-            ours.append(self._times(MA, fixed, f"ours, {fixed}"))
-            speed_ups.append(Series(f"Ma, {fixed}", cores, tuple(up for _, up in figures), reference=True))
-            speed_ups.append(self._rises(MA, fixed, f"ours, {fixed}"))
-        return Picture(name, title, (_time(theirs), *_panels(ours, speed_ups)))
+        """Build the figure of time to 90% accuracy and speed-up against cores.
+
+        Published and reproduced times get separate panels because they are not comparable.
+        """
+        published, ours, speed_ups = [], [], []
+        for layout in layouts:
+            cores, values = tuple(TABLES[layout]), TABLES[layout].values()
+            label = LAYOUT_LABELS[layout]
+            published.append(Series(f"Ma, {label}", cores, tuple(seconds for seconds, _ in values), reference=True))
+            ours.append(self._build_time_series(MA, layout, f"ours, {label}"))
+            speed_ups.append(Series(f"Ma, {label}", cores, tuple(up for _, up in values), reference=True))
+            speed_ups.append(self._build_speed_up_series(MA, layout, f"ours, {label}"))
+        return Picture(name, title, (_time(published), *_panels(ours, speed_ups)))
 
     def strategies(self) -> Picture:
-        """Ma's algorithm and the others."""
+        """Build the figure that compares Ma's algorithm with the other strategies."""
         methods = (MA, *runs.others(self.quick))
-        times = [self._times(method, TASKS, method.name) for method in methods]
-        speed_ups = [self._rises(method, TASKS, method.name) for method in methods]
-        return Picture("beyond-20-cores", "Other strategies, two tasks a node", _panels(times, speed_ups))
+        times = [self._build_time_series(method, TASKS, method.name) for method in methods]
+        speed_ups = [self._build_speed_up_series(method, TASKS, method.name) for method in methods]
+        return Picture("beyond-20-cores", "Other strategies, two tasks per node", _panels(times, speed_ups))
 
-    def _speed_up(self, method: Method, fixed: str, cores: int) -> float | None:
-        """Against one core of Ma's algorithm, which is plain serial descent; None where one did not get there."""
-        base, own = self._time(MA, TASKS, 1), self._time(method, fixed, cores)
-        return base / own if base and own else None
+    def _speed_up(self, method: Method, layout: str, cores: int) -> float | None:
+        """Return the speed-up over serial SGD on one core, or None if either run missed the target accuracy."""
+        baseline, seconds = self._time(MA, TASKS, 1), self._time(method, layout, cores)
+        return baseline / seconds if baseline and seconds else None
 
-    def _when(self, method: Method, fixed: str, cores: int) -> str:
-        """In which epoch of fine-tuning the target was reached, or how far it went without."""
-        lines = self._run(method, fixed, cores).epochs[str(cores)]
+    def _describe_progress(self, method: Method, layout: str, cores: int) -> str:
+        """Return a table note with the epoch that reached the target accuracy, or the final accuracy if none did."""
+        lines = self._run(method, layout, cores).epochs[str(cores)]
         errors = [line["test_error"] for line in lines if "test_error" in line]
         reached = next((number for number, error in enumerate(errors, 1) if error <= TARGET), None)
-        when = f"in epoch {reached}" if reached else f"{100 * (1 - errors[-1]):.1f} % after epoch {len(errors)}"
-        return f"simulated, {when}"
+        progress = (
+            f"reached in epoch {reached}" if reached else f"{100 * (1 - errors[-1]):.1f}% after epoch {len(errors)}"
+        )
+        return f"simulated, {progress}"
 
-    def _times(self, method: Method, fixed: str, name: str) -> Series:
-        return _line(name, {n: self._time(method, fixed, n) for n in runs.cores(method, fixed, self.quick)})
+    def _build_time_series(self, method: Method, layout: str, name: str) -> Series:
+        return _build_series(name, {n: self._time(method, layout, n) for n in runs.cores(method, layout, self.quick)})
 
-    def _rises(self, method: Method, fixed: str, name: str) -> Series:
-        return _line(name, {n: self._speed_up(method, fixed, n) for n in runs.cores(method, fixed, self.quick)})
+    def _build_speed_up_series(self, method: Method, layout: str, name: str) -> Series:
+        return _build_series(
+            name, {n: self._speed_up(method, layout, n) for n in runs.cores(method, layout, self.quick)}
+        )
 
-    def _run(self, method: Method, fixed: str, cores: int) -> Outcome:
-        return self.outcomes[runs.learning(method, fixed, cores).name]
+    def _run(self, method: Method, layout: str, cores: int) -> Outcome:
+        return self.outcomes[runs.learning(method, layout, cores).name]
 
-    def _time(self, method: Method, fixed: str, cores: int) -> float | None:
-        seconds: float | None = self._run(method, fixed, cores).rows[0]["seconds_to_target"]
+    def _time(self, method: Method, layout: str, cores: int) -> float | None:
+        seconds: float | None = self._run(method, layout, cores).rows[0]["seconds_to_target"]
         return seconds
 
-    def _shared_speed_ups(self) -> dict[int, float]:
+    def _compute_fixed_work_speed_ups(self) -> dict[int, float]:
         rows = self.outcomes[runs.shared().name].rows
         return {row["workers"]: rows[0]["virtual_seconds"] / row["virtual_seconds"] for row in rows}
 
-    def _measured(self) -> float:
-        one, two = (self.outcomes[runs.measured(workers).name].summary["tasks"][0]["seconds"] for workers in (1, 2))
-        return float(one / two)
+    def _compute_measured_speed_up(self) -> float:
+        one_worker, two_workers = (
+            self.outcomes[runs.measured(workers).name].summary["tasks"][0]["seconds"] for workers in (1, 2)
+        )
+        return float(one_worker / two_workers)
 
 
-def _known(figure: float | None) -> tuple[float, ...]:
-    return () if figure is None else (figure,)
+def _to_tuple(value: float | None) -> tuple[float, ...]:
+    return () if value is None else (value,)
 
 
-def _line(name: str, points: Mapping[int, float | None]) -> Series:
-    """A curve of what was reached."""
+def _build_series(name: str, points: Mapping[int, float | None]) -> Series:
+    """Build a chart series from `points`, skipping runs that missed the target accuracy."""
     reached = {x: y for x, y in points.items() if y is not None}
     return Series(name, tuple(reached), tuple(reached.values()))
 
@@ -240,4 +259,4 @@ def _panels(times: list[Series], speed_ups: list[Series]) -> tuple[ChartSpec, Ch
 
 
 def _time(lines: list[Series]) -> ChartSpec:
-    return ChartSpec(tuple(lines), Axis("cores"), Axis("seconds to 90 %", from_zero=True))
+    return ChartSpec(tuple(lines), Axis("cores"), Axis("seconds to 90% accuracy", from_zero=True))

@@ -1,4 +1,4 @@
-"""The runs of Ma 2014: strategies and their options, cores, and the command of each cell."""
+"""Runs for Ma 2014: the strategies, their options, the core counts and the command lines."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -11,7 +11,7 @@ CONTROL_CORES = (8, 16, 32)
 SHARED_CORES = (1, 2, *CORES)
 NODES, TASKS = "two nodes", "two tasks a node"
 
-TARGET = 0.1  # the error that is left at 90 %
+TARGET = 0.1  # Test error at 90% accuracy.
 MEASURED_EPOCHS = 3
 NETWORK: tuple[str, ...] = ("--data", "mnist", "--model", "dbn:784-500", "--batch-size", "20", "--threads", "1")
 CLUSTER = ("--cluster", "ccr-2014", "--trace", "0")
@@ -23,15 +23,16 @@ PLAIN, MOMENTUM = (("--momentum", number, "--finetune-momentum", number) for num
 
 @dataclass(frozen=True)
 class Method:
-    """A strategy with its options.
+    """Training strategy with its options and core counts.
 
     Attributes:
-        name: in tables and pictures.
-        strategy: in the catalogue.
-        options: beside those that all have.
-        passes: epochs of fine-tuning, with which a run ends, up to so many cores: one or two more than trials took.
-        cores: of the full experiment.
-        quick_cores: of the quick one.
+        name: Display name, from which the names of the stored runs are derived.
+        strategy: Value of `--strategy`.
+        options: Command-line arguments in addition to the common ones.
+        passes: Fine-tuning epochs, keyed by node layout and then by the largest core count they apply to. Each is
+            one or two more than preliminary runs needed.
+        cores: Core counts in the full experiment.
+        quick_cores: Core counts in the quick version.
     """
 
     name: str
@@ -54,7 +55,7 @@ MA = Method(
     CORES,
     (4, 16, 32),
 )
-"""With binary reconstructions, as in Algorithm 1; all others take their probabilities."""
+"""Ma's method, which samples binary reconstructions as in Algorithm 1. The other methods use probabilities."""
 EASGD = ("easgd", (*HASHED, "--every", "10", *RATE))
 OTHERS = (
     Method("allreduce, momentum 0.9", "allreduce", (*RATE, *MOMENTUM), {TASKS: {32: 2}}),
@@ -64,41 +65,41 @@ OTHERS = (
     Method("fetch-put, momentum 0.9", "fetch-put", (*HASHED, *RATE, *MOMENTUM), {TASKS: {16: 3, 32: 4}}, CONTROL_CORES),
     Method("fetch-put", "fetch-put", (*HASHED, *RATE), {TASKS: {8: 3, 20: 5, 24: 6, 32: 10}}),
 )
-"""Without momentum on Ma's terms; with it all have the same, too. The one that is the fastest in trials comes first."""
+"""Alternatives to Ma's method, each with momentum 0.9 and without. The fastest in preliminary runs comes first."""
 
 
-def learning(method: Method, fixed: str, cores: int) -> Cell:
-    """Until 90 %, on so many cores, with two nodes or with two tasks on each."""
-    nodes = 2 if fixed == NODES else -(-cores // 2)
+def learning(method: Method, layout: str, cores: int) -> Cell:
+    """Return the run that trains to 90% accuracy on `cores` cores. `layout` is two nodes or two tasks per node."""
+    nodes = 2 if layout == NODES else -(-cores // 2)
     name = f"{method.name.replace(', ', '-').replace(' ', '-')}-{cores}-on-{nodes}"
-    where = (*CLUSTER, "--workers", str(cores), "--tasks-per-node", str(-(-cores // nodes)))
-    passes = next(passes for most, passes in method.passes[fixed].items() if cores <= most)
-    what = ("--strategy", method.strategy, *method.options, "--finetune-epochs", str(passes))
-    return Cell(name, ("simulate", *where, *NETWORK, *LEARNING, *what), 1 + passes)
+    placement = (*CLUSTER, "--workers", str(cores), "--tasks-per-node", str(-(-cores // nodes)))
+    passes = next(passes for max_cores, passes in method.passes[layout].items() if cores <= max_cores)
+    training = ("--strategy", method.strategy, *method.options, "--finetune-epochs", str(passes))
+    return Cell(name, ("simulate", *placement, *NETWORK, *LEARNING, *training), 1 + passes)
 
 
 def shared() -> Cell:
-    """An epoch divided over 1 to 32 cores, without the mathematics."""
+    """Return the timing-only run that divides one epoch over 1 to 32 cores."""
     counts = ",".join(map(str, SHARED_CORES))
-    where = (*CLUSTER, "--workers", counts, "--tasks-per-node", "2", "--timing-only")
-    what = ("--strategy", MA.strategy, *HASHED, "--epochs", "1", "--finetune-epochs", "0")
-    return Cell("iterations-simulated", ("simulate", *where, *NETWORK, *what), 4)
+    placement = (*CLUSTER, "--workers", counts, "--tasks-per-node", "2", "--timing-only")
+    training = ("--strategy", MA.strategy, *HASHED, "--epochs", "1", "--finetune-epochs", "0")
+    return Cell("iterations-simulated", ("simulate", *placement, *NETWORK, *training), 4)
 
 
 def measured(workers: int) -> Cell:
-    """Some epochs of the same, on this machine."""
-    where = ("--world", "mpi" if workers > 1 else "single", "--workers", str(workers))
-    what = ("--strategy", MA.strategy, *HASHED, "--epochs", str(MEASURED_EPOCHS), "--finetune-epochs", "0")
-    return Cell(f"iterations-measured-{workers}", ("train", *where, *NETWORK, *what), 2, alone=True)
+    """Return the run that times a few pretraining epochs with `workers` workers on this machine."""
+    placement = ("--world", "mpi" if workers > 1 else "single", "--workers", str(workers))
+    training = ("--strategy", MA.strategy, *HASHED, "--epochs", str(MEASURED_EPOCHS), "--finetune-epochs", "0")
+    return Cell(f"iterations-measured-{workers}", ("train", *placement, *NETWORK, *training), 2, alone=True)
 
 
-def cores(method: Method, fixed: str, quick: bool) -> tuple[int, ...]:
-    """The numbers of a table's rows, and of a curve's points."""
+def cores(method: Method, layout: str, quick: bool) -> tuple[int, ...]:
+    """Return the core counts at which `method` is run with the given node layout."""
     if not quick:
         return method.cores
-    return method.quick_cores if fixed == TASKS else (method.quick_cores[0], method.quick_cores[-1])
+    return method.quick_cores if layout == TASKS else (method.quick_cores[0], method.quick_cores[-1])
 
 
 def others(quick: bool) -> tuple[Method, ...]:
-    """What is run beside Ma's algorithm; in the quick form the fastest, with its momentum and without."""
+    """Return the methods to compare with Ma's. The quick version has only the fastest, with and without momentum."""
     return OTHERS[:2] if quick else OTHERS
