@@ -1,6 +1,6 @@
-"""scikit-learn estimators.
+"""Estimators with the scikit-learn interface.
 
-They use the `Trainer` of `anabranch train`, on simulated workers or on the processes of a group, and write no files.
+They use the same `Trainer` as `anabranch train`, on simulated workers or in a process group, and write no files.
 """
 
 from anabranch.estimators.cnn import CNNClassifier

@@ -1,4 +1,4 @@
-"""How `BernoulliRBM` trains: whole epochs under a strategy, or one step."""
+"""Training of `BernoulliRBM`: full epochs under a strategy for `fit`, and single steps for `partial_fit`."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -35,20 +35,20 @@ from anabranch.utils.cores import using_threads
 
 @dataclass(frozen=True)
 class Learner:
-    """An RBM's way to learn.
+    """The training settings of an RBM, with methods that run full epochs or a single step.
 
     Attributes:
-        strategy: of whole epochs.
-        capabilities: of the strategy.
-        rule: of one step.
-        workers: of whole epochs.
-        batch_size: of each worker.
-        k: Gibbs steps.
-        chains: persistent chains of each worker, with binary visible units; 0: the chains start at the data.
-        weight_cost: L2 penalty on the weights.
-        numerics: of the arithmetic, and where it is done.
-        centred: as of `MaximumLikelihood`.
-        temperatures: likewise.
+        strategy: Distributed strategy that `fit` uses.
+        capabilities: Features that the strategy supports.
+        rule: Optimizer settings that `step` uses.
+        workers: Workers that `fit` uses.
+        batch_size: Minibatch size per worker.
+        k: Number of Gibbs steps per update.
+        chains: Number of persistent chains per worker, with binary visible units. With 0, the chains start at the data.
+        weight_cost: Coefficient of the L2 penalty on the weights.
+        numerics: Precision, matmul backend and device.
+        centred: Whether to center the units at their means.
+        temperatures: Number of temperatures for parallel tempering.
     """
 
     strategy: Strategy
@@ -64,7 +64,7 @@ class Learner:
     temperatures: int
 
     def silent(self, rbm: RBM) -> Tensor:
-        """Hidden states of the chains [chains, hidden], before the first step: all zero."""
+        """Return all-zero initial hidden states for the persistent chains, of shape [chains, hidden]."""
         return torch.zeros(self.chains, rbm.hidden, dtype=rbm.weight.dtype)
 
     def fit(
@@ -72,27 +72,26 @@ class Learner:
     ) -> tuple[RBM, Tensor]:
         """Train a copy of `start`, and return it with the hidden states of the first worker's chains.
 
-        `describe` makes the line that is printed after each epoch.
+        `describe` returns the progress line to print after each epoch.
         """
         plan = Pretraining(self.strategy, FixedEpochs(epochs), seed=seed)
         phase = Phase(plan, self.batch_size, self.workers.count, 0, self.capabilities, lambda: self.strategy)
         workload = _RBMWorkload(self, phase, start, rows)
         printer = [EpochPrinter(lambda epoch, seconds: describe(workload.rbm, epoch, seconds))] if describe else []
         Trainer(workload, make_backend(self.workers.comm), callbacks=printer).train()
-        return workload.rbm.cpu(), _states(workload.objective, workload.rbm)[: self.chains]
+        return workload.rbm.cpu(), _get_chain_states(workload.objective, workload.rbm)[: self.chains]
 
     def step(
         self, rbm: RBM, batch: Batch, states: Tensor, velocity: Tensor | None, seed: int
     ) -> tuple[Tensor, Tensor | None]:
-        """Train `rbm` in place with one batch, its chains at the hidden `states`; their new states, and the velocity.
+        """Update `rbm` in place on one batch, and return the new chain states and momentum buffer.
 
-        Raises:
-            DivergedError: its weights became infinite or NaN.
+        `states` holds the hidden states of the persistent chains, and `velocity` the previous momentum buffer.
         """
         device = self.numerics.device
         with with_products(self.numerics, rbm, len(batch), len(batch)).in_force():
             objective = self.make_objective(rbm.to(device))
-        objective.start_epoch(derive_seed(derive_seed(seed, 0), 0))  # the noise of the first epoch of `fit`
+        objective.start_epoch(derive_seed(derive_seed(seed, 0), 0))  # Use the same seed as the first epoch of `fit`.
         for chains in objective.state().values():
             chains.copy_(states)
         optimizer = self.rule.build(objective.weights)
@@ -100,10 +99,10 @@ class Learner:
         with self.numerics.in_force(), using_threads(self.workers.threads(rbm, len(batch))):
             objective.descend(moved(batch, device), optimizer)
         if not objective.is_finite():
-            raise DivergedError("the weights became infinite or NaN")
+            raise DivergedError("Training diverged: the weights became infinite or NaN. Lower the learning rate.")
         velocity = optimizer.state().get("momentum_buffer") if self.rule.momentum else None
         rbm.cpu()
-        return _states(objective, rbm), None if velocity is None else velocity.cpu()
+        return _get_chain_states(objective, rbm), None if velocity is None else velocity.cpu()
 
     def make_objective(self, rbm: RBM) -> Objective:
         """Return the contrastive divergence objective of `rbm`."""
@@ -122,7 +121,7 @@ class Learner:
 
 
 class _RBMWorkload(EstimatorWorkload):
-    """The workload of `BernoulliRBM.fit`. `rbm` and `objective` are those of this process's first rank."""
+    """The workload of `BernoulliRBM.fit`. `rbm` and `objective` belong to this process's first rank."""
 
     rbm: RBM
     objective: Objective
@@ -153,6 +152,6 @@ class _RBMPhases(RankPhases):
         carry_out(plan.strategy, task, comm, self._journal)
 
 
-def _states(objective: Objective, rbm: RBM) -> Tensor:
-    """Of the persistent chains [chains, hidden], in the weights' type; of none, no rows."""
+def _get_chain_states(objective: Objective, rbm: RBM) -> Tensor:
+    """Return the hidden states [chains, hidden] of the persistent chains on the CPU, with no rows if there are none."""
     return objective.state().get("chains", torch.empty(0, rbm.hidden)).to("cpu", rbm.weight.dtype)

@@ -1,4 +1,4 @@
-"""What all classifiers share: their classes, and predictions."""
+"""The base class of the classifiers: label encoding and prediction."""
 
 from typing import Any, Self
 
@@ -31,70 +31,89 @@ from anabranch.utils.torch_modes import with_default_modes
 
 
 def checked_targets(y: Any) -> Array:
-    """Classes [n], or several labels an example, [n, labels] of zeros and ones."""
+    """Validate `y`, and return it as class labels [n] or as a multilabel indicator matrix [n, labels]."""
     y = y.toarray() if issparse(y) else y
     check_classification_targets(y)
     if type_of_target(y) == "multilabel-indicator":
         return np.asarray(y != 0, dtype=np.int64)
     if y.ndim == 2 and y.shape[1] > 1:
         raise UsageError(
-            f"y {list(y.shape)} has several classes an example: give one [n], or labels [n, labels] of zeros and ones."
+            f"Multiclass-multioutput targets are not supported, but y has shape {list(y.shape)}. Pass one class per "
+            "example, or a multilabel matrix of zeros and ones."
         )
     return np.asarray(column_or_1d(y, warn=True))
 
 
 def classes_in(y: Array) -> Array:
-    """All classes, in the order of the outputs; several labels are numbered."""
+    """Return the classes in `y` in the order of the outputs. For multilabel targets, return the column indices."""
     return np.arange(y.shape[1]) if y.ndim > 1 else np.unique(y)
 
 
 def all_classes(y: Array, classes: Any) -> Array:
-    """Those that a first call of `partial_fit` names; several labels need no names."""
+    """Return the classes from the `classes` argument of `partial_fit`, which is optional for multilabel targets."""
     if y.ndim > 1 and (classes is None or len(classes) == y.shape[1]):
         return classes_in(y)
     if classes is None:
-        raise UsageError("the first call of partial_fit needs classes, all labels that will ever come.")
+        raise UsageError("classes must be passed on the first call to partial_fit. List every label that can occur.")
     if y.ndim > 1:
-        raise UsageError(f"y has {y.shape[1]} labels an example, but classes {len(classes)}: leave classes out.")
+        raise UsageError(
+            f"y has {y.shape[1]} label columns, but classes has {len(classes)} entries. Omit classes for multilabel y."
+        )
     return np.unique(classes)
 
 
 def as_numbers(y: Array, classes: Array) -> Tensor:
-    """What the network is shown: numbers of classes [n] int64, or labels [n, labels] float32."""
+    """Encode `y` as int64 class indices [n], or as a float32 multilabel matrix [n, labels]."""
     if y.ndim > 1:
         return torch.from_numpy(y.astype(np.float32))
     unknown = np.setdiff1d(y, classes)
     if unknown.size:
-        raise UsageError(f"y has the label {unknown.tolist()[0]!r}, which is none of the classes {classes.tolist()}.")
+        raise UsageError(f"y contains the label {unknown.tolist()[0]!r}, which is not in classes {classes.tolist()}.")
     return torch.from_numpy(np.searchsorted(classes, y))
 
 
 class NetworkClassifier(ClassifierMixin, NetworkEstimator):
-    """A network with a softmax layer on top."""
+    """The base class of neural network classifiers, with softmax outputs or logistic outputs for multilabel targets."""
 
     @with_default_modes
     def partial_fit(self, X: Matrix, y: Any, classes: Any = None, sample_weight: Any = None) -> Self:
-        """Go on with one epoch over X and y, at a constant learning rate. The first call needs all `classes`.
+        """Train for one more epoch on X and y, at a constant learning rate.
 
-        Nothing is held out for early stopping. Between calls momentum goes on, too: n of them, with the same data and
-        whole `random_state`, give the bits of `fit` with `max_iter=n` and a constant schedule. Strategies at their own
-        pace go on from the weights alone, and `post-local` must be told when to change, `PostLocal(local_after=…)`.
+        Early stopping is not applied. Momentum is preserved between calls, so `n` calls with the same data and an
+        integer `random_state` are bitwise identical to `fit` with `max_iter=n` and a constant schedule. Asynchronous
+        strategies resume from the weights only. Post-local SGD needs an explicit switch point, such as
+        `PostLocal(local_after=...)`.
+
+        Args:
+            X: Training data of shape [n, n_features], dense or CSR.
+            y: Class labels [n], or a multilabel matrix [n, labels] of zeros and ones.
+            classes: All labels that can occur in any call. Required on the first call, unless `y` is multilabel.
+            sample_weight: Weight of each example in the loss, of shape [n].
+
+        Returns:
+            The estimator itself.
 
         Raises:
-            ValueError: as `fit`; or y has a label that is no class.
+            ValueError: A parameter or the data is invalid, `y` contains an unknown label, or training diverged.
         """
         first = not hasattr(self, "coefs_")
         with in_its_manner(self, *self._RATES, rate_name(self)), workers_of(self) as workers:
             if self.class_weight == "balanced":
-                raise UsageError("partial_fit does not see how frequent classes are: give class_weight as a dict.")
+                raise UsageError(
+                    "class_weight='balanced' is not supported by partial_fit, which sees only part of the data. Pass "
+                    "class_weight as a dict."
+                )
             x, y = self._checked(X, y, reset=first)
             known = all_classes(y, classes) if first or classes is not None or y.ndim > 1 else self.classes_
-            self._know_classes(y, known, "" if first else "partial_fit was begun with")
+            self._know_classes(y, known, "" if first else "The first call to partial_fit")
             return self._one_epoch(x, as_numbers(y, self.classes_), sample_weight, workers, first=first)
 
     @with_default_modes
     def predict(self, X: Matrix) -> Array:
-        """The likeliest class of each row of X: [n, n_features] to [n]; or all its labels, [n, labels]."""
+        """Predict the most likely class of each example in X.
+
+        The result has shape [n]. For multilabel targets, it is a matrix [n, labels] of zeros and ones.
+        """
         logits = self._logits(X)
         if self._outputs == "logistic":
             return (logits > 0).long().numpy()
@@ -103,13 +122,13 @@ class NetworkClassifier(ClassifierMixin, NetworkEstimator):
 
     @with_default_modes
     def predict_proba(self, X: Matrix) -> Array:
-        """The probability of each class, in the order of `classes_`: [n, n_features] to [n, classes]."""
+        """Return the class probabilities of each example in X, of shape [n, classes], in the order of `classes_`."""
         logits = self._logits(X)
         return (logits.sigmoid() if self._outputs == "logistic" else logits.softmax(1)).numpy()
 
     @with_default_modes
     def predict_log_proba(self, X: Matrix) -> Array:
-        """Its logarithm."""
+        """Return the log-probabilities of the classes, of shape [n, classes], in the order of `classes_`."""
         logits = self._logits(X)
         return (logsigmoid(logits) if self._outputs == "logistic" else logits.log_softmax(1)).numpy()
 
@@ -121,34 +140,37 @@ class NetworkClassifier(ClassifierMixin, NetworkEstimator):
         classes = classes_in(y)
         if self.partitioned:
             classes = np.unique(np.concatenate(workers.everyones(classes.tolist())))
-        self._know_classes(y, classes, "the last fit, from which warm_start goes on, had" if warm else "")
+        self._know_classes(y, classes, "The fit that warm_start continues" if warm else "")
         return as_numbers(y, self.classes_)
 
     def _weights(self, labels: Tensor, sample_weight: Any) -> Tensor | None:
-        own = super()._weights(labels, sample_weight)
+        weights = super()._weights(labels, sample_weight)
         if self.class_weight is None:
-            return own
+            return weights
         y = labels.numpy() if labels.dim() > 1 else self.classes_[labels.numpy()]
         return super()._weights(
-            labels, compute_sample_weight(self.class_weight, y) * (1 if own is None else own.numpy())
+            labels, compute_sample_weight(self.class_weight, y) * (1 if weights is None else weights.numpy())
         )
 
     def _watch(self, config: Config, labels: Tensor, phase: Phase[Supervision]) -> AgainstGuessing:
-        """What tells whether anything is learnt."""
+        """Return a monitor that detects when the training loss is no better than guessing."""
         options = config.finetuning if self._TASK == FINE_TUNING else config.training
         rate = PhaseOptions.of(options).learning_rate if phase.entry.ruled else None
         guessing = loss_of_guessing(labels, len(self.classes_), self._outputs)
         return AgainstGuessing(guessing, rate, pretrained=self._TASK == FINE_TUNING)
 
-    def _know_classes(self, y: Array, classes: Array, begun: str) -> None:
-        """Take `classes` for those of the outputs; where `begun` says what has some already, they must be the same."""
+    def _know_classes(self, y: Array, classes: Array, earlier_fit: str) -> None:
+        """Set `classes_`, or check that the classes are unchanged when training continues.
+
+        `earlier_fit` describes the fit that is continued, for the error message. It is empty for a new fit.
+        """
         outputs: Outputs = "logistic" if y.ndim > 1 else "softmax"
-        if not begun:
+        if not earlier_fit:
             self.classes_, self.n_outputs_, self.out_activation_ = classes, len(classes), outputs
         elif outputs != self._outputs or not np.array_equal(np.unique(classes), self.classes_):
-            several = f"{len(self.classes_)} labels an example"
-            those = several if self._outputs == "logistic" else f"other classes, {self.classes_.tolist()}"
-            raise UsageError(f"{begun} {those}: give the same.")
+            multilabel = f"{len(self.classes_)} label columns"
+            expected = multilabel if self._outputs == "logistic" else f"the classes {self.classes_.tolist()}"
+            raise UsageError(f"{earlier_fit} used {expected}, but this call does not. Pass the same classes.")
 
     def __sklearn_tags__(self) -> Any:
         tags = super().__sklearn_tags__()

@@ -1,4 +1,4 @@
-"""`CNNClassifier`: a convolutional network, trained by back-propagation."""
+"""`CNNClassifier`: a convolutional network trained by backpropagation."""
 
 from typing import Any, Literal
 
@@ -29,51 +29,95 @@ from anabranch.utils.notices import notice
 
 
 class CNNClassifier(NetworkClassifier):
-    """A convolutional network with a softmax layer: what `anabranch train --model cnn` trains.
+    """Convolutional neural network classifier, the same model as `anabranch train --model cnn`.
 
-    X holds pictures: rows of pixels, [n, height, width], or [n, channels, height, width].
+    X holds images, with shape [n, height, width] or [n, channels, height, width], or flattened to [n, pixels]. Pixels
+    are not rescaled, so scale them to [0, 1] first.
 
     Args:
-        layers: all but the outputs, as `--model cnn` has them: "conv32@5-max2-conv64@5-max2-512-dropout0.5"; None: some
-            that fit the pictures.
-        image_shape: (height, width) or (channels, height, width), of which one may be -1, for what is left; None: as X
-            has it, or square.
-        augment: changes the training pictures at random, anew in every epoch, as `--augment`: "digits", "photos", or
-            terms such as "rotate=15,shift=2".
-        activation: of the units.
-        solver: update rule.
-        learning_rate: at the start. The default gives way to what suits solver, strategy and workers.
-        schedule: course of the learning rate over `max_iter` epochs.
-        momentum: as of `MLPClassifier`, and so are all others.
-        alpha: likewise.
-        batch_size: likewise.
-        max_iter: likewise.
-        tol: likewise.
-        strategy: likewise.
-        workers: likewise.
-        dtype: likewise.
-        verbose: likewise.
-        random_state: likewise.
-        learning_rate_init: likewise.
-        warm_start: likewise; the layers must be the same, too.
-        early_stopping: likewise.
-        validation_fraction: likewise.
-        n_iter_no_change: likewise.
-        device: likewise.
-        defaults: likewise.
+        layers: Hidden layers in the notation of `--model cnn`, such as "conv32@5-max2-conv64@5-max2-512-dropout0.5".
+            The output layer is added automatically. None selects layers that fit the image size.
+        image_shape: Shape of one image, (height, width) or (channels, height, width). One entry may be -1, and is then
+            inferred. None uses the shape of X, or assumes square images if X is flattened.
+        augment: Random augmentation of the training images, redrawn in each epoch: "digits", "photos", or a list of
+            transforms such as "rotate=15,shift=2". None disables augmentation.
+        activation: Activation function of the hidden layers: "relu", "tanh", "identity" or "sigmoid" (also called
+            "logistic").
+        solver: Optimizer: "sgd", "adagrad", "adam" or "adamw".
+        learning_rate: Initial learning rate. If left at its default, it may be replaced by a rate suited to the solver,
+            strategy and number of workers (see `defaults`). scikit-learn's value "constant" is accepted and selects a
+            constant `schedule`.
+        schedule: Learning rate schedule over the `max_iter` epochs: "constant", "linear" or "cosine".
+        momentum: Momentum, only for `solver="sgd"`. None means 0.9, or 0 for strategies that were published without
+            momentum, such as Downpour.
+        alpha: Strength of the L2 penalty. It is divided by the minibatch size, as in scikit-learn.
+        batch_size: Minibatch size per worker. "auto" means 100, or less for small datasets.
+        max_iter: Maximum number of epochs.
+        tol: Tolerance for stopping before `max_iter`. Training stops when the RMS training error has not fallen by this
+            fraction for `n_iter_no_change` epochs; None disables this check. With `early_stopping`, it is the smallest
+            increase in the validation score that counts as an improvement, and None means 0.0001.
+        strategy: Distributed training algorithm: a name that `anabranch train --strategy` accepts, such as "allreduce",
+            or an object such as `Averaging(every=16)`. An object takes its optimizer settings from this estimator.
+        workers: Number of workers. By default they are simulated in this process. For synchronous strategies, the
+            result is bitwise identical to that of an MPI run.
+        dtype: Precision of training: "float32", "float64", "tf32", "bf16-mixed" (bfloat16 matmul with float32 weights)
+            or "input" (float32 if X is float32, otherwise float64).
+        verbose: Whether to print a progress line after each epoch.
+        random_state: Seed or `RandomState` for weight initialization, shuffling and other random choices. An integer
+            makes fits bitwise reproducible, and is equivalent to `anabranch train --seed`.
+        learning_rate_init: scikit-learn's name for `learning_rate`. Set only one of the two.
+        warm_start: Whether `fit` continues from the weights of the previous fit. The classes and layers must be
+            unchanged.
+        early_stopping: Whether to hold out a stratified validation set, and stop when its accuracy has not improved by
+            `tol` for `n_iter_no_change` epochs. The best weights are restored. Requires a synchronous strategy, and is
+            ignored by `partial_fit`.
+        validation_fraction: Fraction of the training data that `early_stopping` holds out.
+        n_iter_no_change: Number of epochs without improvement after which training stops. None means 10 with
+            `early_stopping`, and 3 with `tol` alone. If it is set while `tol` is None, a tolerance of 0.0001 is used.
+        device: Device to train on: "cpu", "cuda", or "auto" for a GPU if one is available. The fitted weights are
+            always stored on the CPU.
+        defaults: How to choose the hyperparameters that you do not set. "suited" adapts them to the solver, strategy,
+            number of workers and data. "plain" uses fixed values. "auto" or None means "suited" unless you set the
+            learning rate. Estimators saved before this parameter existed load with "plain".
         steps: Deprecated name of `defaults`.
-        backend: likewise.
+        backend: Communication backend. With "mpi", "torch" or "auto", all launched processes train one model together,
+            and each must call `fit`. With None or "simulated", this process trains alone.
         world: Deprecated name of `backend`.
-        partitioned: likewise.
-        class_weight: likewise.
+        partitioned: Whether each process passes its own partition of the data to `fit`, instead of the full dataset. If
+            `backend` is None, this implies `backend="auto"`.
+        class_weight: Weights of the classes in the loss: a dict from label to weight, "balanced" for weights inversely
+            proportional to the class frequencies, or None for equal weights.
 
     Attributes:
-        model_: the network as `anabranch train --model` takes it, with its pictures and outputs.
-        image_shape_: (channels, height, width) of the pictures.
-        coefs_: weights of the layers that have some: [filters, channels, height, width] of a convolution, [units below,
-            units above] of a fully connected layer.
-        intercepts_: their biases.
-        classes_: as of `MLPClassifier`, and so are all others.
+        model_: Description of the full network, including the image shape and the output layer, in the notation of
+            `anabranch train --model`.
+        image_shape_: Shape of one image, (channels, height, width).
+        coefs_: Weights of each layer that has parameters, of shape [filters, channels, height, width] for a convolution
+            and [in_features, out_features] for a fully connected layer.
+        intercepts_: Biases of each layer that has parameters.
+        classes_: Class labels, in the order of the outputs.
+        loss_curve_: Mean cross-entropy over the training minibatches of each epoch.
+        loss_: Training loss of the last epoch.
+        best_loss_: Minimum of `loss_curve_`, or None with `early_stopping`.
+        n_iter_: Number of epochs trained. After a warm start, it counts only the last call to `fit`.
+        validation_scores_: Validation accuracy after each epoch, or None without `early_stopping`.
+        best_validation_score_: Validation score of the restored best weights, or None without `early_stopping`.
+        out_activation_: Output activation: "softmax", or "logistic" for multilabel targets.
+        n_layers_: Number of layers that have parameters, plus one for the input.
+        n_outputs_: Number of outputs.
+        n_features_in_: Number of features seen during `fit`.
+        feature_names_in_: Names of the features seen during `fit`. Defined only if X has string column names.
+
+    Example:
+        >>> from sklearn.datasets import load_digits
+        >>> from anabranch import CNNClassifier
+        >>> digits = load_digits()
+        >>> X, y = digits.images[:200] / 16, digits.target[:200]
+        >>> clf = CNNClassifier("conv8@3-max2", max_iter=2, random_state=0).fit(X, y)
+        >>> clf.image_shape_
+        (1, 8, 8)
+        >>> clf.predict_proba(X[:5]).shape
+        (5, 10)
     """
 
     _TASK = TRAINING
@@ -148,23 +192,23 @@ class CNNClassifier(NetworkClassifier):
         options = training_options(
             self, x, schedule=schedule, batch_size=self._batch(x.shape[0], workers), tolerance=self._tolerance()
         )
-        model = ModelOptions(model=self._model(), activation=units(self), outputs=self._outputs)
-        return Config(data=self._data(), model=model, parallel=self._parallel(workers), training=options)
+        model = ModelOptions(model=self._describe_model(), activation=units(self), outputs=self._outputs)
+        return Config(data=self._make_data_options(), model=model, parallel=self._parallel(workers), training=options)
 
-    def _data(self) -> DataOptions:
-        """The augmentation."""
+    def _make_data_options(self) -> DataOptions:
+        """Validate `augment`, and return the data options that hold it."""
         if not isinstance(self.augment, str | None):
-            raise UsageError(f"augment is {self.augment!r}: give a text, such as 'digits' or 'rotate=15,shift=2'.")
+            raise UsageError(f"augment must be a string such as 'digits' or 'rotate=15,shift=2', got {self.augment!r}.")
         options = DataOptions(augment=self.augment)
         if options.augmentation:
             check_in_sight(options.augmentation, *self.image_shape_[1:])
         return options
 
-    def _model(self) -> str:
-        """As `--model` has it."""
+    def _describe_model(self) -> str:
+        """Return the description of the network in the notation of `--model`."""
         classes = len(self.classes_)
-        network = Convolutional(self.image_shape_, _parsed(self.layers, classes)).fitting(classes)
-        network.shapes()  # refuses what does not fit
+        network = Convolutional(self.image_shape_, _parse_layers(self.layers, classes)).fitting(classes)
+        network.shapes()  # Raises if the layers do not fit the image size.
         return str(ModelDescription("cnn", network=network))
 
     def _build_model(self, config: Config) -> nn.Module:
@@ -191,34 +235,34 @@ class CNNClassifier(NetworkClassifier):
     def _check_same(self, config: Config) -> None:
         if config.model.model != self.model_:
             raise UsageError(
-                f"warm_start goes on with {self.model_}, not {config.model.model}: leave layers as it was, or "
-                "warm_start out."
+                f"warm_start requires the fitted model {self.model_}, got {config.model.model}. Restore the previous "
+                "layers, or set warm_start=False."
             )
 
     def _checked(self, X: Matrix, y: Any, *, reset: bool) -> Any:
-        rows, found = as_rows(X)
+        rows, shape = as_rows(X)
         x, targets = super()._checked(rows, y, reset=reset)
         if reset or self.image_shape is not None:
-            found = picture_shape(self.image_shape, found, x.shape[1])
-            self.image_shape_ = found if reset else self.image_shape_
-        self._check_shape(found)
+            shape = picture_shape(self.image_shape, shape, x.shape[1])
+            self.image_shape_ = shape if reset else self.image_shape_
+        self._check_shape(shape)
         return x, targets
 
     def _tell_range(self, x: Any) -> None:
-        # scikit-learn's scalers go by columns, which breaks pictures up, and take no [n, height, width]
-        tell_range(x, "bring all pixels to [0, 1] alike, as X / 255 does for bytes")
+        # scikit-learn's scalers scale each column separately, which distorts images, and they reject 3-D arrays.
+        tell_range(x, "scale all pixels to [0, 1] by the same factor, such as X / 255 for 8-bit images")
 
     def _logits(self, X: Matrix) -> Tensor:
         check_is_fitted(self, "coefs_")
         with in_its_manner(self):
-            rows, found = as_rows(X)
-            self._check_shape(found)
+            rows, shape = as_rows(X)
+            self._check_shape(shape)
         return super()._logits(rows)
 
-    def _check_shape(self, found: Shape | None) -> None:
-        """Refuse pictures of another shape, which may have as many pixels."""
-        if found not in (None, self.image_shape_):
-            raise UsageError(f"X has pictures {found}, but fit saw {self.image_shape_}: give the same.")
+    def _check_shape(self, shape: Shape | None) -> None:
+        """Raise if the image shape differs from the fitted one, even if the number of pixels is the same."""
+        if shape not in (None, self.image_shape_):
+            raise UsageError(f"X has images of shape {shape}, but the model was fitted on shape {self.image_shape_}.")
 
     def __sklearn_tags__(self) -> Any:
         tags = super().__sklearn_tags__()
@@ -226,21 +270,21 @@ class CNNClassifier(NetworkClassifier):
         return tags
 
 
-def _parsed(text: Any, classes: int) -> tuple[Any, ...]:
-    """The layers that `text` describes, and the outputs; none for None."""
+def _parse_layers(text: Any, classes: int) -> tuple[Any, ...]:
+    """Parse the hidden layers in `text` and append the output layer. Return no layers if `text` is None."""
     if text is None:
         return ()
     if not isinstance(text, str):
-        raise UsageError(f"layers is {text!r}: give a text, such as 'conv32@5-max2-512-dropout0.5'.")
+        raise UsageError(f"layers must be a string such as 'conv32@5-max2-512-dropout0.5', got {text!r}.")
     try:
         described = Convolutional.parse(text)
     except UsageError as error:
-        raise UsageError(f"layers is {text!r}: {error}.") from error
+        raise UsageError(f"Invalid layers {text!r}: {str(error).rstrip('.')}.") from error
     if described.shape is not None:
-        raise UsageError(f"layers is {text!r}: the shape of the pictures goes into image_shape.")
+        raise UsageError(f"layers={text!r} includes an image shape. Pass the shape as image_shape instead.")
     if described.outputs == classes:
         notice(
-            f"layers ends with {classes} units, as many as there are classes: the outputs come after them by "
-            "themselves, so leave these out, unless you want both."
+            f"layers ends with {classes} units, which equals the number of classes. The output layer is added "
+            "automatically, so remove the last layer unless you want both."
         )
     return (*described.layers, FullyConnected(classes))

@@ -51,65 +51,109 @@ from anabranch.training.plans import FINE_TUNING, Phase, finetuning, pretraining
 from anabranch.training.supervise import Supervision
 from anabranch.utils.notices import notice
 
-_FOR_PICTURES = (500, 500, 2000)  # Hinton & Salakhutdinov 2006
+_IMAGE_LAYERS = (500, 500, 2000)  # Hinton & Salakhutdinov 2006
 
 
 class DBNClassifier(LayeredClassifier):
-    """A deep belief network with a softmax layer: what `anabranch train --model dbn` trains.
+    """Deep belief network classifier, the same model as `anabranch train --model dbn`.
 
-    Restricted Boltzmann machines with binary units, or denoising autoencoders, learn one after another, each from the
-    hidden activities of the one below (Hinton, Osindero & Teh 2006); then back-propagation fine-tunes them all, with a
-    softmax layer on top. X should lie in [0, 1]; other values are taken as they come.
+    The hidden layers are pretrained one at a time as binary restricted Boltzmann machines or denoising autoencoders,
+    each on the activations of the layer below (Hinton, Osindero & Teh 2006). A softmax layer is then added, and the
+    whole network is fine-tuned by backpropagation. X should lie in [0, 1]. It is neither rescaled nor clipped.
 
     Args:
-        hidden_layer_sizes: units of each layer. The default is for pictures, whose columns are a square number from 64
-            up; a table gets one layer of 100 in its place, with a warning, for it would learn nothing. (A list of the
-            same sizes is taken at its word.)
-        pretrain_iter: epochs of each layer; 0: no pretraining, for comparison.
-        pretrain_learning_rate: of each layer.
-        pretrain_momentum: None: 0.9, or 0 under the strategies that are plain in their papers; at most 0.5 in the first
-            five epochs.
-        weight_cost: L2 penalty's factor on the weights, in pretraining.
-        pretraining: contrastive: each layer learns by contrastive divergence; denoising: by restoring corrupted
-            examples (Vincent et al. 2008).
-        corruption: of denoising: probability with which a value of an example is set to 0.
-        gibbs_steps: of contrastive divergence (k of CD-k).
-        persistent: whether its chains go on from one minibatch to the next.
-        max_iter: epochs of fine-tuning.
-        solver: update rule of fine-tuning.
-        learning_rate: at the start of fine-tuning.
-        schedule: course of that rate over `max_iter` epochs.
-        momentum: of fine-tuning by sgd, the only solver that it goes with; None as for `pretrain_momentum`.
-        dropout: probability with which a hidden unit is left out of a step of fine-tuning.
-        tol: end fine-tuning before `max_iter`, once the RMS error has not fallen by this fraction of itself for three
-            epochs; with early stopping as of `MLPClassifier`.
-        batch_size: examples of a minibatch on each worker; auto: 100, or less where the data are few.
-        strategy: as of `MLPClassifier`, for all of the training.
-        workers: likewise.
-        dtype: likewise.
-        verbose: likewise.
-        random_state: likewise.
-        learning_rate_init: likewise.
-        warm_start: whether `fit` goes on with fine-tuning, from the weights of the last one and without pretraining;
-            the classes must be the same.
-        early_stopping: of fine-tuning, as of `MLPClassifier`; pretraining does without those examples, too.
-        validation_fraction: likewise.
-        n_iter_no_change: likewise.
-        device: likewise.
-        matmul: who multiplies matrices, as `anabranch train --products`.
+        hidden_layer_sizes: Number of units in each hidden layer. The default is meant for images, which are assumed if
+            the number of features is a square of at least 64. For other data, on which it would not learn, it is
+            replaced by one layer of 100 units, with a warning. Pass the sizes as a list to prevent this.
+        pretrain_iter: Number of pretraining epochs per layer. 0 skips pretraining.
+        pretrain_learning_rate: Learning rate of pretraining.
+        pretrain_momentum: Momentum of pretraining, capped at 0.5 in the first five epochs. None means 0.9, or 0 for
+            strategies that were published without momentum, such as Downpour.
+        weight_cost: Coefficient of the L2 penalty on the weights during pretraining.
+        pretraining: Pretraining objective. "contrastive" trains RBMs by contrastive divergence. "denoising" trains
+            autoencoders to reconstruct corrupted examples (Vincent et al. 2008).
+        corruption: Probability that denoising pretraining sets an input value to 0.
+        gibbs_steps: Number of Gibbs steps per update of contrastive divergence, the k of CD-k.
+        persistent: Whether the Gibbs chains persist across minibatches (persistent contrastive divergence).
+        max_iter: Maximum number of fine-tuning epochs.
+        solver: Optimizer for fine-tuning: "sgd", "adagrad", "adam" or "adamw".
+        learning_rate: Initial learning rate of fine-tuning. If left at its default, it may be replaced by a rate suited
+            to the solver, strategy and number of workers (see `defaults`). scikit-learn's value "constant" is accepted
+            and selects a constant `schedule`.
+        schedule: Learning rate schedule over the `max_iter` epochs: "constant", "linear" or "cosine".
+        momentum: Momentum of fine-tuning, only for `solver="sgd"`. None means 0.9, or 0 for strategies that were
+            published without momentum.
+        dropout: Dropout probability of the hidden units during fine-tuning.
+        tol: Tolerance for stopping fine-tuning before `max_iter`. It stops when the RMS training error has not fallen
+            by this fraction for `n_iter_no_change` epochs; None disables this check. With `early_stopping`, it is the
+            smallest increase in the validation score that counts as an improvement, and None means 0.0001.
+        batch_size: Minibatch size per worker. "auto" means 100, or less for small datasets.
+        strategy: Distributed training algorithm for both pretraining and fine-tuning: a name that `anabranch train
+            --strategy` accepts, or an object such as `Averaging(every=16)`. An object takes its optimizer settings from
+            this estimator.
+        workers: Number of workers. By default they are simulated in this process. For synchronous strategies, the
+            result is bitwise identical to that of an MPI run.
+        dtype: Precision of training: "float32", "float64", "tf32", "bf16-mixed" (bfloat16 matmul with float32 weights)
+            or "input" (float32 if X is float32, otherwise float64).
+        verbose: Whether to print a progress line after each epoch.
+        random_state: Seed or `RandomState` for weight initialization, shuffling and other random choices. An integer
+            makes fits bitwise reproducible, and is equivalent to `anabranch train --seed`.
+        learning_rate_init: scikit-learn's name for `learning_rate`. Set only one of the two.
+        warm_start: Whether `fit` skips pretraining and continues fine-tuning from the weights of the previous fit. The
+            classes and layers must be unchanged.
+        early_stopping: Whether to hold out a stratified validation set, and stop fine-tuning when its accuracy has not
+            improved by `tol` for `n_iter_no_change` epochs. The best weights are restored. The validation set is also
+            excluded from pretraining. Requires a synchronous strategy, and is ignored by `partial_fit`.
+        validation_fraction: Fraction of the training data that `early_stopping` holds out.
+        n_iter_no_change: Number of epochs without improvement after which training stops. None means 10 with
+            `early_stopping`, and 3 with `tol` alone. If it is set while `tol` is None, a tolerance of 0.0001 is used.
+        device: Device to train on: "cpu", "cuda", or "auto" for a GPU if one is available. The fitted weights are
+            always stored on the CPU.
+        matmul: Matrix multiplication backend on the CPU: "auto", "plain", "tiled", "torch", "onednn" or "openblas".
+            None means "auto", which is "plain" for small runs and otherwise the fastest on this machine.
         products: Deprecated name of `matmul`.
-        defaults: likewise.
+        defaults: How to choose the hyperparameters that you do not set. "suited" adapts them to the solver, strategy,
+            number of workers and data. "plain" uses fixed values. "auto" or None means "suited" unless you set the
+            learning rate. Estimators saved before this parameter existed load with "plain".
         steps: Deprecated name of `defaults`.
-        backend: likewise.
+        backend: Communication backend. With "mpi", "torch" or "auto", all launched processes train one model together,
+            and each must call `fit`. With None or "simulated", this process trains alone.
         world: Deprecated name of `backend`.
-        partitioned: likewise.
-        class_weight: likewise.
+        partitioned: Whether each process passes its own partition of the data to `fit`, instead of the full dataset. If
+            `backend` is None, this implies `backend="auto"`.
+        class_weight: Weights of the classes in the loss: a dict from label to weight, "balanced" for weights inversely
+            proportional to the class frequencies, or None for equal weights.
 
     Attributes:
-        rbms_: the pretrained machines, lowest first, before fine-tuning: each a fitted `BernoulliRBM`. Of an
-            autoencoder `transform` alone has a meaning, for it has no distribution.
-        pretrain_curves_: reconstruction error of each epoch, for each layer; of autoencoders their loss.
-        classes_: as of `MLPClassifier`, and so are all others.
+        rbms_: Pretrained layers before fine-tuning, from input to output, each a fitted `BernoulliRBM`. After denoising
+            pretraining, only their `transform` is meaningful, because an autoencoder defines no distribution.
+        pretrain_curves_: Reconstruction error of each pretraining epoch, as one list per layer. For autoencoders, the
+            lists hold the loss.
+        classes_: Class labels, in the order of the outputs.
+        coefs_: Weight matrix of each layer, of shape [in_features, out_features].
+        intercepts_: Bias vector of each layer, of shape [out_features].
+        loss_curve_: Mean cross-entropy over the training minibatches of each fine-tuning epoch.
+        loss_: Training loss of the last epoch.
+        best_loss_: Minimum of `loss_curve_`, or None with `early_stopping`.
+        n_iter_: Number of fine-tuning epochs. After a warm start, it counts only the last call to `fit`.
+        validation_scores_: Validation accuracy after each epoch, or None without `early_stopping`.
+        best_validation_score_: Validation score of the restored best weights, or None without `early_stopping`.
+        out_activation_: Output activation: "softmax", or "logistic" for multilabel targets.
+        n_layers_: Number of layers, including the input and output layers.
+        n_outputs_: Number of outputs.
+        n_features_in_: Number of features seen during `fit`.
+        feature_names_in_: Names of the features seen during `fit`. Defined only if X has string column names.
+
+    Example:
+        >>> from sklearn.datasets import load_digits
+        >>> from anabranch import DBNClassifier
+        >>> X, y = load_digits(return_X_y=True)
+        >>> X, y = X[:200] / 16, y[:200]
+        >>> clf = DBNClassifier((32, 16), pretrain_iter=2, max_iter=2, random_state=0).fit(X, y)
+        >>> [rbm.components_.shape for rbm in clf.rbms_]
+        [(32, 64), (16, 32)]
+        >>> clf.predict(X[:5]).shape
+        (5,)
     """
 
     activation: Activation = "sigmoid"
@@ -119,7 +163,7 @@ class DBNClassifier(LayeredClassifier):
 
     def __init__(
         self,
-        hidden_layer_sizes: int | Sequence[int] = _FOR_PICTURES,
+        hidden_layer_sizes: int | Sequence[int] = _IMAGE_LAYERS,
         *,
         pretrain_iter: int = 20,
         pretrain_learning_rate: float = 0.1,
@@ -195,7 +239,7 @@ class DBNClassifier(LayeredClassifier):
         self.class_weight = class_weight
 
     def _tell_range(self, x: Any) -> None:
-        tell_range(x, binary=self.pretrain_iter != 0)  # without pretraining it is a network like others
+        tell_range(x, binary=self.pretrain_iter != 0)  # Only pretraining treats the inputs as binary units.
 
     def _options(self, x: Any, schedule: Schedule, workers: Workers) -> Config:
         momentum = real_or_none(self, "pretrain_momentum", below=1)
@@ -215,25 +259,25 @@ class DBNClassifier(LayeredClassifier):
             dtype=precision(self.dtype, x.dtype),
         )
         if np.size(self.hidden_layer_sizes) == 0:
-            raise UsageError("a DBN needs at least one hidden layer: give its units, as in hidden_layer_sizes=(500,).")
+            raise UsageError("A DBN needs at least one hidden layer. Pass, for example, hidden_layer_sizes=(500,).")
         sizes = self._sizes(x)
-        if self.hidden_layer_sizes == _FOR_PICTURES and not is_square(x.shape[1]):
+        if self.hidden_layer_sizes == _IMAGE_LAYERS and not is_square(x.shape[1]):
             sizes = x.shape[1], *TABLE_LAYERS
             notice(
-                f"hidden_layer_sizes={_FOR_PICTURES} is for pictures: this table gets {TABLE_LAYERS}, for columns of a "
-                "table hardly excite upper layers; name sizes to have others."
+                f"The default hidden_layer_sizes={_IMAGE_LAYERS} is meant for images. Using {TABLE_LAYERS} instead, "
+                "because tabular features barely activate the upper layers. Set hidden_layer_sizes to override this."
             )
         model = ModelOptions(model=str(ModelDescription("dbn", sizes)), outputs=self._outputs)
         config = Config(
             model=model,
             parallel=self._parallel(workers),
             training=options,
-            finetuning=self._fine_tuning(x, schedule, workers),
+            finetuning=self._make_finetuning_options(x, schedule, workers),
         )
         check_pretraining(config)
         return config
 
-    def _fine_tuning(self, x: Any, schedule: Schedule, workers: Workers) -> FineTuningOptions:
+    def _make_finetuning_options(self, x: Any, schedule: Schedule, workers: Workers) -> FineTuningOptions:
         tol = self._tolerance()
         options = FineTuningOptions(
             finetune_epochs=whole(self, "max_iter", 1),

@@ -1,4 +1,4 @@
-"""Early stopping: the split of the validation examples, a network's error on them, and its best weights."""
+"""Early stopping: the validation split, the validation error, and tracking of the best weights."""
 
 from dataclasses import dataclass
 from math import ceil, inf
@@ -19,32 +19,33 @@ from anabranch.training.callbacks.base import Callback, Epoch
 
 
 def divided(labels: Tensor, fraction: float, random_state: Any) -> tuple[Array, Array]:
-    """Numbers of the examples to train on, and of the `fraction` that is held out; `labels` are as a network's.
+    """Split the examples, and return the indices of the training set and of the validation set.
 
-    Every class has its share in both, if there are examples enough; several labels an example are left to chance.
+    The split is stratified if `labels` is one-dimensional and every class has enough examples. Otherwise it is random.
     """
     examples = len(labels)
     count = ceil(fraction * examples)
     if not 2 <= count < examples:
         raise UsageError(
-            f"validation_fraction={fraction:g} of n_samples={examples} holds out {count}, but 2 or more are needed, "
-            "and some to train on: give another fraction, or more data."
+            f"validation_fraction={fraction:g} holds out {count} of n_samples={examples}, but early stopping needs at "
+            "least 2 validation examples and 1 training example. Change the fraction, or pass more data."
         )
-    sizes = torch.unique(labels, return_counts=True)[1] if labels.dim() == 1 else torch.empty(0)
-    shared = len(sizes) and int(sizes.min()) > 1 and len(sizes) <= min(count, examples - count)
-    trained, held = train_test_split(
-        np.arange(examples), test_size=count, random_state=random_state, stratify=labels.numpy() if shared else None
+    class_counts = torch.unique(labels, return_counts=True)[1] if labels.dim() == 1 else torch.empty(0)
+    stratify = len(class_counts) and int(class_counts.min()) > 1 and len(class_counts) <= min(count, examples - count)
+    train_indices, validation_indices = train_test_split(
+        np.arange(examples), test_size=count, random_state=random_state, stratify=labels.numpy() if stratify else None
     )
-    return trained, held
+    return train_indices, validation_indices
 
 
 @dataclass(frozen=True, eq=False)
 class HeldOut:
-    """Examples that a network is judged by.
+    """The validation set of early stopping.
 
     Attributes:
-        rows: all of them, on each worker.
-        outputs: of the network. Linear ones are wrong by their squared error over the variance: the score is R².
+        rows: Validation examples. Every worker holds all of them.
+        outputs: Output activation of the network. For linear outputs, the error is the squared error divided by the
+            variance of the targets, so that the score is R².
     """
 
     rows: Labelled
@@ -52,27 +53,32 @@ class HeldOut:
 
     @torch.no_grad()
     def errors(self, network: nn.Module, rank: int = 0, size: int = 1) -> tuple[float, int]:
-        """Of the share of worker `rank` of `size`: how many get a wrong class, or any wrong label; and their number."""
-        wrong, share = 0.0, torch.arange(rank, len(self.rows), size)
-        first = next(network.parameters())
+        """Return the summed validation error and the number of examples in the shard of worker `rank` of `size`.
+
+        For a classifier, an example counts as one error if its class or any of its labels is wrong.
+        """
+        total_error, indices = 0.0, torch.arange(rank, len(self.rows), size)
+        parameter = next(network.parameters())
         with evaluating(network):
-            for index in torch.split(share, CHUNK):
-                batch = moved(self.rows.take(index, first.dtype), first.device)
+            for index in torch.split(indices, CHUNK):
+                batch = moved(self.rows.take(index, parameter.dtype), parameter.device)
                 assert batch.y is not None
                 logits = network(batch.x)
                 if self.outputs == "linear" and self.rows.labels is not None:
                     variance = self.rows.labels.var(0, correction=0)
-                    wrong += float(((logits - batch.y).cpu().square() / variance.where(variance > 0, 1)).mean(1).sum())
+                    total_error += float(
+                        ((logits - batch.y).cpu().square() / variance.where(variance > 0, 1)).mean(1).sum()
+                    )
                     continue
                 missed = logits.argmax(1) != batch.y if batch.y.dim() == 1 else ((logits > 0) != (batch.y > 0)).any(1)
-                wrong += int(missed.sum())
-        return wrong, len(share)
+                total_error += int(missed.sum())
+        return total_error, len(indices)
 
 
 class BestWeights(Callback):
     """A callback that keeps the weights of the first epoch with the highest validation score.
 
-    It ignores the epochs before `track` is called, which are those of pretraining.
+    It ignores the epochs before `track` is called, which belong to pretraining.
 
     Attributes:
         score: The highest score.
@@ -85,16 +91,16 @@ class BestWeights(Callback):
         self._weights: list[Tensor] = []
 
     def track(self, network: nn.Module, score: float) -> None:
-        """Start to follow `network`, whose current weights have this score."""
+        """Start tracking `network`, whose current weights have the validation score `score`."""
         self._parameters = list(network.parameters())
-        self._keep(score)
+        self._save_weights(score)
 
     def on_epoch(self, epoch: Epoch) -> None:
         """Record the score of the epoch, and keep the weights if it is the highest so far."""
         if self._parameters:
             self.scores.append(1 - epoch.error)
             if self.scores[-1] > self.score:
-                self._keep(self.scores[-1])
+                self._save_weights(self.scores[-1])
 
     @torch.no_grad()
     def restore(self) -> None:
@@ -102,7 +108,7 @@ class BestWeights(Callback):
         for parameter, best in zip(self._parameters, self._weights, strict=True):
             parameter.copy_(best)
 
-    def _keep(self, score: float) -> None:
+    def _save_weights(self, score: float) -> None:
         self.score, self._weights = score, [parameter.detach().clone() for parameter in self._parameters]
 
 
@@ -113,7 +119,7 @@ class EarlyStopping:
     Attributes:
         held_out: The examples that are not trained on.
         best: The callback, which must be given to the `Trainer`.
-        warm: Whether the initial weights compete with those of the epochs.
+        warm: Whether this is a warm start, in which case the initial weights can also be selected as the best.
     """
 
     held_out: HeldOut

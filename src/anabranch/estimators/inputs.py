@@ -22,12 +22,12 @@ from anabranch.models.convolutional.modules import LocallyConnected
 from anabranch.types import Batch
 
 Matrix = Any
-"""[n, features]: an array, a list of lists, a data frame, or a sparse matrix."""
+"""Input of shape [n, features]: an array, a list of lists, a DataFrame or a sparse matrix."""
 
-CHUNK = 4096  # rows of one pass through a network
+CHUNK = 4096  # Maximum number of rows per forward pass.
 
 Weights = tuple[list[Array], list[Array]]
-"""Of each layer that has some: the weights, [units below, units above] of a fully connected one; and the biases."""
+"""The weights and the biases of each layer. Fully connected weights have shape [in_features, out_features]."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -35,8 +35,8 @@ class SparseRows:
     """The rows of a sparse matrix, made dense batch by batch.
 
     Attributes:
-        matrix: CSR [n, features], of scipy.
-        labels: [n] int64.
+        matrix: SciPy CSR matrix of shape [n, features].
+        labels: Targets with one row per example, or None.
     """
 
     matrix: Any
@@ -46,50 +46,50 @@ class SparseRows:
         return int(self.matrix.shape[0])
 
     def take(self, index: Tensor, dtype: torch.dtype) -> Batch:
-        """The rows at `index` [batch]."""
+        """Return the rows at the positions in `index` as a dense batch."""
         y = None if self.labels is None else self.labels.index_select(0, index)
-        return Batch(_dense(self.matrix[index.numpy()], dtype), y.to(dtype) if y is not None and y.dim() > 1 else y)
+        return Batch(_to_dense(self.matrix[index.numpy()], dtype), y.to(dtype) if y is not None and y.dim() > 1 else y)
 
     def chunks(self, size: int, dtype: torch.dtype) -> Iterator[Batch]:
-        """All rows in order, at most `size` at a time."""
+        """Yield all rows in order, in dense batches of at most `size`."""
         for start in range(0, len(self), size):
             y = None if self.labels is None else self.labels[start : start + size]
-            yield Batch(_dense(self.matrix[start : start + size], dtype), y)
+            yield Batch(_to_dense(self.matrix[start : start + size], dtype), y)
 
 
 Labelled = SparseRows | Examples
 
 
 def rows_of(x: Any, labels: Tensor | None = None) -> Labelled:
-    """The rows of a checked array or CSR matrix [n, features], with labels [n] int64 if there are any."""
+    """Wrap a validated array or CSR matrix [n, features] and its optional labels as training examples."""
     return SparseRows(x, labels) if issparse(x) else Examples(as_tensor(x), labels)
 
 
 def tell_range(
-    x: Any, remedy: str = "scale it first, as sklearn.preprocessing.MinMaxScaler does", *, binary: bool = False
+    x: Any, remedy: str = "scale it first, for example with sklearn.preprocessing.MinMaxScaler", *, binary: bool = False
 ) -> None:
-    """A notice if a network would hardly learn from a checked array or CSR matrix: estimators scale nothing.
+    """Warn if the values in `x` are too large for a network to learn from, because estimators do not scale inputs.
 
-    `binary` as of `tell_large_inputs`.
+    `remedy` is the advice in the warning. `binary` means that the inputs feed binary RBM units.
     """
     tell_large_inputs(rows_of(x), "X", remedy, binary=binary)
 
 
 def as_tensor(array: Array) -> Tensor:
-    """A tensor in the memory of `array`; or in a copy, for torch wants memory in order that it may write to."""
+    """Return a tensor that shares memory with `array`, or a copy if the array is not contiguous and writable."""
     return torch.from_numpy(np.require(array, requirements=["C", "W"]))
 
 
-def _dense(rows: Any, dtype: torch.dtype) -> Tensor:
+def _to_dense(rows: Any, dtype: torch.dtype) -> Tensor:
     return torch.from_numpy(rows.toarray()).to(dtype)
 
 
 def weights_of(network: nn.Module) -> Weights:
-    """Those of `network`."""
-    layers = _weighted(network)
+    """Return copies of the weights and biases of `network`, in the layout of `coefs_` and `intercepts_`."""
+    layers = _find_weighted_layers(network)
     return (
         [
-            _turned(layer, layer.weight.detach()).clone(memory_format=torch.contiguous_format).numpy()
+            _transpose_if_linear(layer, layer.weight.detach()).clone(memory_format=torch.contiguous_format).numpy()
             for layer in layers
         ],
         [layer.bias.detach().clone().numpy() for layer in layers],
@@ -98,75 +98,83 @@ def weights_of(network: nn.Module) -> Weights:
 
 @torch.no_grad()
 def fill(network: nn.Module, coefs: Sequence[Array], intercepts: Sequence[Array]) -> None:
-    """Give `network` the weights `coefs` and biases `intercepts`."""
-    for layer, weights, biases in zip(_weighted(network), coefs, intercepts, strict=True):
-        layer.weight.copy_(_turned(layer, as_tensor(weights)))
+    """Copy the weights `coefs` and the biases `intercepts` into `network`."""
+    for layer, weights, biases in zip(_find_weighted_layers(network), coefs, intercepts, strict=True):
+        layer.weight.copy_(_transpose_if_linear(layer, as_tensor(weights)))
         layer.bias.copy_(as_tensor(biases))
 
 
-def _weighted(network: nn.Module) -> list[Any]:
-    """The layers that have a weight and a bias."""
+def _find_weighted_layers(network: nn.Module) -> list[Any]:
+    """Return the layers of `network` that have a weight and a bias."""
     return [layer for layer in network.modules() if isinstance(layer, nn.Linear | nn.Conv2d | LocallyConnected)]
 
 
-def _turned(layer: nn.Module, weights: Tensor) -> Tensor:
-    """For torch has those of a fully connected layer as [units above, units below]."""
+def _transpose_if_linear(layer: nn.Module, weights: Tensor) -> Tensor:
+    """Transpose the weights of a linear layer between the PyTorch and scikit-learn layouts. Leave others unchanged."""
     return weights.t() if isinstance(layer, nn.Linear) else weights
 
 
-# Pictures as scikit-learn's users have them: rows of pixels, or arrays [n, height, width] and with channels.
-
-
 ImageShape = tuple[int, int] | tuple[int, int, int] | None
-"""(height, width) or (channels, height, width); one of them may be -1, for what is left, as in NumPy's reshape."""
+"""An image shape, (height, width) or (channels, height, width). One entry may be -1, as in NumPy's `reshape`."""
 
 
 def as_rows(X: Matrix) -> tuple[Matrix, Shape | None]:
-    """X as rows of pixels, and the shape of its pictures, if it has one."""
+    """Flatten the images in X to rows, and return them with the image shape, which is None if X was already flat."""
     x = X if hasattr(X, "shape") else np.asarray(X)
     if len(x.shape) < 3:
         return X, None
     x = np.asarray(x)
     shape = x.shape[1:] if x.ndim == 4 else (1, *x.shape[1:])
     if len(shape) != 3:
-        raise UsageError(f"X has {x.ndim} dimensions: give [n, height, width] or [n, channels, height, width].")
+        raise UsageError(
+            f"X has {x.ndim} dimensions. Pass images of shape [n, height, width] or [n, channels, height, width]."
+        )
     check_channels_first(shape, "X")
     return x.reshape(len(x), math.prod(shape)), shape
 
 
-def picture_shape(asked: Any, found: Shape | None, width: int) -> Shape:
-    """(channels, height, width) of pictures in rows of `width` pixels: as `asked` for, as `found` in X, or square."""
-    if asked is not None:
-        shape = _completed(asked, width)
-        if found not in (None, shape):
-            raise UsageError(f"image_shape is {asked}, but X has pictures {found}: leave image_shape out.")
+def picture_shape(requested: Any, input_shape: Shape | None, n_features: int) -> Shape:
+    """Return (channels, height, width) for images that were flattened to `n_features` pixels.
+
+    The `requested` shape is used if there is one, then the `input_shape` of X. Otherwise the images must be square.
+    """
+    if requested is not None:
+        shape = _complete_shape(requested, n_features)
+        if input_shape not in (None, shape):
+            raise UsageError(
+                f"image_shape is {requested}, but X has images of shape {input_shape}. Remove image_shape."
+            )
         return shape
-    if found is not None:
-        return found
-    if not is_square(width):
+    if input_shape is not None:
+        return input_shape
+    if not is_square(n_features):
         raise UsageError(
-            f"X has rows of {width:,} features, and which pictures these are is not known: give "
-            f"image_shape={_likely(width)}, or use MLPClassifier for a table."
+            f"Cannot infer the image shape from {n_features:,} features. Pass "
+            f"image_shape={_suggest_shape(n_features)}, or use MLPClassifier for tabular data."
         )
-    return 1, math.isqrt(width), math.isqrt(width)
+    return 1, math.isqrt(n_features), math.isqrt(n_features)
 
 
-def _likely(width: int) -> str:
-    """The shape of so many pixels, if they are a square, grey or in colour; else what to give."""
+def _suggest_shape(n_features: int) -> str:
+    """Return the `image_shape` to suggest in an error: a square grayscale or RGB shape if one fits, else a template."""
     for channels in (1, 3):
-        side = math.isqrt(width // channels)
-        if side > 1 and channels * side**2 == width:
+        side = math.isqrt(n_features // channels)
+        if side > 1 and channels * side**2 == n_features:
             return str((channels, side, side))
     return "(height, width) or (channels, height, width)"
 
 
-def _completed(asked: Any, width: int) -> Shape:
-    numbers = list(asked) if np.iterable(asked) else []
-    whole = all(isinstance(number, Integral) and (number == -1 or int(number) > 0) for number in numbers)
-    if not whole or len(numbers) not in (2, 3) or numbers.count(-1) > 1:
-        raise UsageError(f"image_shape is {asked!r}: give (height, width) or (channels, height, width).")
+def _complete_shape(requested: Any, n_features: int) -> Shape:
+    numbers = list(requested) if np.iterable(requested) else []
+    all_valid = all(isinstance(number, Integral) and (number == -1 or int(number) > 0) for number in numbers)
+    if not all_valid or len(numbers) not in (2, 3) or numbers.count(-1) > 1:
+        raise UsageError(f"image_shape must be (height, width) or (channels, height, width), got {requested!r}.")
     known = math.prod(number for number in numbers if number > 0)
-    channels, height, column = (int(n) if n > 0 else width // known for n in [*[1] * (3 - len(numbers)), *numbers])
-    if channels * height * column != width:
-        raise UsageError(f"image_shape is {asked}, but X has {width:,} features: give the shape of its pictures.")
-    return channels, height, column
+    channels, height, columns = (
+        int(n) if n > 0 else n_features // known for n in [*[1] * (3 - len(numbers)), *numbers]
+    )
+    if channels * height * columns != n_features:
+        raise UsageError(
+            f"image_shape={requested} does not match the {n_features:,} features of X. Pass the shape of one image."
+        )
+    return channels, height, columns

@@ -23,7 +23,7 @@ from anabranch.training.config.model import ModelDescription
 from anabranch.training.config.schema import Config, Device, ModelOptions, Steps, World
 from anabranch.training.plans import TRAINING, training
 
-_UNITS: dict[Activation, Callable[[Tensor], Tensor]] = {
+_ACTIVATIONS: dict[Activation, Callable[[Tensor], Tensor]] = {
     "sigmoid": torch.sigmoid,
     "relu": torch.relu,
     "tanh": torch.tanh,
@@ -43,29 +43,29 @@ class LayeredEstimator(NetworkEstimator):
 
     def _outputs_for(self, rows: Rows) -> Tensor:
         layers = [(as_tensor(w), as_tensor(b)) for w, b in zip(self.coefs_, self.intercepts_, strict=True)]
-        of_units, parts = _UNITS[units(self)], []
+        activate, outputs = _ACTIVATIONS[units(self)], []
         for batch in rows.chunks(CHUNK, layers[0][0].dtype):
             o = batch.x
-            for number, (weights, biases) in enumerate(layers):
-                o = torch.addmm(biases, of_units(o) if number else o, weights)
-            parts.append(o)
-        return torch.cat(parts)
+            for index, (weights, biases) in enumerate(layers):
+                o = torch.addmm(biases, activate(o) if index else o, weights)
+            outputs.append(o)
+        return torch.cat(outputs)
 
     def _check_same(self, config: Config) -> None:
-        model, begun = config.model.description, tuple(map(len, self.coefs_))
-        asked = model.sizes[:-1] if model.kind == "mlp" else model.sizes
-        if asked != begun:
+        model, fitted = config.model.description, tuple(map(len, self.coefs_))
+        requested = model.sizes[:-1] if model.kind == "mlp" else model.sizes
+        if requested != fitted:
             raise UsageError(
-                f"warm_start goes on with hidden layers of {begun[1:]}, not {asked[1:]}: leave hidden_layer_sizes as "
-                "it was, or warm_start out."
+                f"warm_start requires the fitted hidden layers {fitted[1:]}, got {requested[1:]}. Restore the previous "
+                "hidden_layer_sizes, or set warm_start=False."
             )
 
     def _sizes(self, x: Any) -> tuple[int, ...]:
-        """Of all layers but the last, the input first."""
+        """Return the number of input features, followed by the size of each hidden layer."""
         hidden: Any = self.hidden_layer_sizes
         sizes = list(hidden) if np.iterable(hidden) else [hidden]
         if not all(isinstance(size, Integral) and int(size) > 0 for size in sizes):
-            raise UsageError(f"hidden_layer_sizes must be whole numbers of 1 or more, not {hidden!r}.")
+            raise UsageError(f"hidden_layer_sizes must contain positive integers, got {hidden!r}.")
         return tuple(int(size) for size in (x.shape[1], *sizes))
 
 
@@ -73,15 +73,15 @@ class LayeredClassifier(NetworkClassifier, LayeredEstimator):
     """The base class of classifiers with fully connected hidden layers and a softmax layer."""
 
 
-_LEFT_ALONE = {
-    "power_t": "is for learning_rate='invscaling', which is not here: leave it out, and use schedule='linear' or "
-    "'cosine'",
-    "max_fun": "is for solver='lbfgs', which is not here: leave it out, and use max_iter",
+_UNSUPPORTED_PARAMETERS = {
+    "power_t": "applies only to learning_rate='invscaling', which is not supported. Remove it, and use "
+    "schedule='linear' or 'cosine'",
+    "max_fun": "applies only to solver='lbfgs', which is not supported. Remove it, and use max_iter",
 }
 
 
 class Perceptron(LayeredEstimator):
-    """The parameters of `MLPClassifier` and `MLPRegressor`."""
+    """The base class of `MLPClassifier` and `MLPRegressor`, which defines their parameters."""
 
     _TASK = TRAINING
     _PHASE = staticmethod(training)
@@ -164,15 +164,15 @@ class Perceptron(LayeredEstimator):
         self.class_weight = class_weight
 
     def _options(self, x: Any, schedule: Schedule, workers: Workers) -> Config:
-        check_left_alone(self, _LEFT_ALONE)
+        check_left_alone(self, _UNSUPPORTED_PARAMETERS)
         options = training_options(
             self, x, schedule=schedule, batch_size=self._batch(x.shape[0], workers), tolerance=self._tolerance()
         )
         model = ModelDescription(
             "mlp", (*self._sizes(x), len(self.classes_) if hasattr(self, "classes_") else self.n_outputs_)
         )
-        described = ModelOptions(model=str(model), activation=units(self), outputs=self._outputs)
-        return Config(model=described, parallel=self._parallel(workers), training=options)
+        model_options = ModelOptions(model=str(model), activation=units(self), outputs=self._outputs)
+        return Config(model=model_options, parallel=self._parallel(workers), training=options)
 
     def _refined(self, rule: Rule) -> Rule:
         return replace(
@@ -185,71 +185,95 @@ class Perceptron(LayeredEstimator):
 
 
 class MLPClassifier(LayeredClassifier, Perceptron):
-    """A multilayer perceptron with a softmax layer: what `anabranch train --model mlp` trains.
+    """Multilayer perceptron classifier, the same model as `anabranch train --model mlp`.
 
-    It takes scikit-learn's parameters, whose names mean the same here, or are refused with what to use in their place.
-    The defaults are others. Labels [n, labels] of zeros and ones give each output a logistic unit of its own.
+    It accepts the parameters of `sklearn.neural_network.MLPClassifier` with the same meaning, but with different
+    defaults. An unsupported value raises an error that names an alternative. The output layer is a softmax, or one
+    logistic unit per label if y is a multilabel matrix [n, labels] of zeros and ones. Features are not rescaled.
 
     Args:
-        hidden_layer_sizes: units of each hidden layer.
-        activation: of the hidden units; sigmoid ones, or logistic, which is the same, train fastest here.
-        solver: update rule.
-        learning_rate: at the start. The default gives way to what suits solver, strategy and workers. The word
-            "constant", which is scikit-learn's, stands for `schedule`.
-        schedule: course of the learning rate over `max_iter` epochs.
-        momentum: of sgd, the only solver that it goes with; None: 0.9, or 0 under the strategies that are plain in
-            their papers (downpour and others).
-        alpha: L2 penalty, divided by the examples of a minibatch, as in scikit-learn.
-        batch_size: examples of a minibatch on each worker; auto: 100, or less where the data are few.
-        max_iter: epochs.
-        tol: end before that, once the RMS error has not fallen by this fraction of itself for three epochs; with early
-            stopping, the least rise of the validation score that counts, 0.0001 unless given.
-        strategy: how workers learn together: a name of `anabranch train --strategy`, or an object such as
-            `Averaging(every=16)`, which gets its update rule from the parameters here.
-        workers: simulated workers, all in this process: what MPI would give, bit for bit where they go in step.
-        dtype: of the arithmetic; bf16-mixed: bfloat16 products; input: that of X.
-        verbose: whether to print a line an epoch.
-        random_state: a whole number makes every fit the same, bit for bit; it is the seed of `anabranch train --seed`.
-        learning_rate_init: another name for `learning_rate`, scikit-learn's.
-        warm_start: whether `fit` goes on from the weights of the last one; the classes must be the same.
-        early_stopping: whether a part of the examples is held out, each class with its share, and training ends when
-            the fraction of them that is classified well has not risen by `tol` for some epochs; the best weights are
-            kept. For strategies whose workers go in step. `partial_fit` does without.
-        validation_fraction: that part.
-        n_iter_no_change: the epochs after which early stopping or `tol` end training; None: 10 or 3. Given without
-            either, it has `tol` be 0.0001.
-        shuffle: whether each epoch visits the examples in an order of its own.
-        nesterovs_momentum: whether sgd looks ahead by its momentum.
-        beta_1: decay of the mean gradient, of adam and adamw.
-        beta_2: decay of its mean square, likewise.
-        epsilon: added to the root of that, likewise.
-        power_t: scikit-learn's, for a course that is not here: only its default is taken.
-        max_fun: scikit-learn's, for a solver that is not here: only its default is taken.
-        device: where it learns: cuda: on a GPU; auto: there, if torch sees one. What was learnt is on the CPU.
-        matmul: who multiplies matrices, as `anabranch train --products`.
+        hidden_layer_sizes: Number of units in each hidden layer.
+        activation: Activation function of the hidden layers: "relu", "tanh", "identity" or "sigmoid" (also called
+            "logistic"). Sigmoid layers have the fastest implementation.
+        solver: Optimizer: "sgd", "adagrad", "adam" or "adamw".
+        learning_rate: Initial learning rate. If left at its default, it may be replaced by a rate suited to the solver,
+            strategy and number of workers (see `defaults`). scikit-learn's value "constant" is accepted and selects a
+            constant `schedule`.
+        schedule: Learning rate schedule over the `max_iter` epochs: "constant", "linear" or "cosine".
+        momentum: Momentum, only for `solver="sgd"`. None means 0.9, or 0 for strategies that were published without
+            momentum, such as Downpour.
+        alpha: Strength of the L2 penalty. It is divided by the minibatch size, as in scikit-learn.
+        batch_size: Minibatch size per worker. "auto" means 100, or less for small datasets.
+        max_iter: Maximum number of epochs.
+        tol: Tolerance for stopping before `max_iter`. Training stops when the RMS training error has not fallen by this
+            fraction for `n_iter_no_change` epochs; None disables this check. With `early_stopping`, it is the smallest
+            increase in the validation score that counts as an improvement, and None means 0.0001.
+        strategy: Distributed training algorithm: a name that `anabranch train --strategy` accepts, such as "allreduce",
+            or an object such as `Averaging(every=16)`. An object takes its optimizer settings from this estimator.
+        workers: Number of workers. By default they are simulated in this process. For synchronous strategies, the
+            result is bitwise identical to that of an MPI run.
+        dtype: Precision of training: "float32", "float64", "tf32", "bf16-mixed" (bfloat16 matmul with float32 weights)
+            or "input" (float32 if X is float32, otherwise float64).
+        verbose: Whether to print a progress line after each epoch.
+        random_state: Seed or `RandomState` for weight initialization, shuffling and other random choices. An integer
+            makes fits bitwise reproducible, and is equivalent to `anabranch train --seed`.
+        learning_rate_init: scikit-learn's name for `learning_rate`. Set only one of the two.
+        warm_start: Whether `fit` continues from the weights of the previous fit. The classes and layers must be
+            unchanged.
+        early_stopping: Whether to hold out a stratified validation set, and stop when its accuracy has not improved by
+            `tol` for `n_iter_no_change` epochs. The best weights are restored. Requires a synchronous strategy, and is
+            ignored by `partial_fit`.
+        validation_fraction: Fraction of the training data that `early_stopping` holds out.
+        n_iter_no_change: Number of epochs without improvement after which training stops. None means 10 with
+            `early_stopping`, and 3 with `tol` alone. If it is set while `tol` is None, a tolerance of 0.0001 is used.
+        shuffle: Whether to shuffle the examples in each epoch.
+        nesterovs_momentum: Whether "sgd" uses Nesterov momentum.
+        beta_1: Decay rate of the first moment estimate in "adam" and "adamw".
+        beta_2: Decay rate of the second moment estimate in "adam" and "adamw".
+        epsilon: Term added to the denominator in "adam" and "adamw" for numerical stability.
+        power_t: Accepted for compatibility with scikit-learn. Only the default is allowed, because the "invscaling"
+            schedule is not supported.
+        max_fun: Accepted for compatibility with scikit-learn. Only the default is allowed, because the "lbfgs" solver
+            is not supported.
+        device: Device to train on: "cpu", "cuda", or "auto" for a GPU if one is available. The fitted weights are
+            always stored on the CPU.
+        matmul: Matrix multiplication backend on the CPU: "auto", "plain", "tiled", "torch", "onednn" or "openblas".
+            None means "auto", which is "plain" for small runs and otherwise the fastest on this machine.
         products: Deprecated name of `matmul`.
-        defaults: as of `anabranch.fit`; plain of an estimator that was stored by an earlier version.
+        defaults: How to choose the hyperparameters that you do not set. "suited" adapts them to the solver, strategy,
+            number of workers and data. "plain" uses fixed values. "auto" or None means "suited" unless you set the
+            learning rate. Estimators saved before this parameter existed load with "plain".
         steps: Deprecated name of `defaults`.
-        backend: auto, mpi or torch: all processes train it together, as in `anabranch.fit`; each calls `fit`.
-            Else this process trains alone.
+        backend: Communication backend. With "mpi", "torch" or "auto", all launched processes train one model together,
+            and each must call `fit`. With None or "simulated", this process trains alone.
         world: Deprecated name of `backend`.
-        partitioned: each of these processes brings its own part of X and y; implies world="auto".
-        class_weight: "balanced", or how much each class counts in the loss.
+        partitioned: Whether each process passes its own partition of the data to `fit`, instead of the full dataset. If
+            `backend` is None, this implies `backend="auto"`.
+        class_weight: Weights of the classes in the loss: a dict from label to weight, "balanced" for weights inversely
+            proportional to the class frequencies, or None for equal weights.
 
     Attributes:
-        classes_: the labels, in the order of the outputs.
-        coefs_: weights of the layers, each [units below, units above].
-        intercepts_: their biases, each [units above].
-        loss_curve_: mean cross-entropy of each epoch, as the minibatches met it.
-        loss_: the last of them.
-        n_iter_: the number of epochs; of the last `fit` alone, where it was a warm start.
-        validation_scores_: with early stopping, the fraction of the held-out examples that is classified well, after
-            each epoch; else None.
-        best_validation_score_: the highest, which is that of the weights; else None.
-        best_loss_: without early stopping, the lowest of `loss_curve_`; else None.
-        out_activation_: softmax; or logistic, where examples have several labels.
-        n_layers_: number of layers, the input and the outputs included.
-        n_outputs_: number of outputs.
-        n_features_in_: features seen by `fit`.
-        feature_names_in_: their names, if X has names.
+        classes_: Class labels, in the order of the outputs.
+        coefs_: Weight matrix of each layer, of shape [in_features, out_features].
+        intercepts_: Bias vector of each layer, of shape [out_features].
+        loss_curve_: Mean cross-entropy over the training minibatches of each epoch.
+        loss_: Training loss of the last epoch.
+        best_loss_: Minimum of `loss_curve_`, or None with `early_stopping`.
+        n_iter_: Number of epochs trained. After a warm start, it counts only the last call to `fit`.
+        validation_scores_: Validation accuracy after each epoch, or None without `early_stopping`.
+        best_validation_score_: Validation score of the restored best weights, or None without `early_stopping`.
+        out_activation_: Output activation: "softmax", or "logistic" for multilabel targets.
+        n_layers_: Number of layers, including the input and output layers.
+        n_outputs_: Number of outputs.
+        n_features_in_: Number of features seen during `fit`.
+        feature_names_in_: Names of the features seen during `fit`. Defined only if X has string column names.
+
+    Example:
+        >>> from sklearn.datasets import load_digits
+        >>> from anabranch import MLPClassifier
+        >>> X, y = load_digits(return_X_y=True)
+        >>> X = X / 16
+        >>> clf = MLPClassifier((32,), max_iter=5, strategy="allreduce", workers=2, random_state=0)
+        >>> clf.fit(X[:1500], y[:1500]).score(X[1500:], y[1500:]) > 0.7
+        True
     """

@@ -1,4 +1,4 @@
-"""What classifiers and regressors share: how their network is trained, and goes on."""
+"""The base class of the classifiers and the regressor, which implements `fit`, warm starts and incremental training."""
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
@@ -71,14 +71,14 @@ from anabranch.utils.torch_modes import with_default_modes
 Auto = Literal["auto"]
 ClassWeight = Literal["balanced"] | dict[Any, float] | None
 
-_TOLERANCE, _PATIENCE = 1e-4, 10  # scikit-learn's tol and n_iter_no_change
+_TOLERANCE, _PATIENCE = 1e-4, 10  # scikit-learn's defaults for tol and n_iter_no_change.
 
 
 class NetworkEstimator(Kept, BaseEstimator, ABC):
-    """A feed-forward network. Its parameters are the options of a run (`Config`)."""
+    """The base class of feed-forward network estimators. It converts their parameters to a `Config` and trains."""
 
     _TASK: str
-    _RATES: tuple[str, ...] = ()  # parameters that may be too high, beside the learning rate
+    _RATES: tuple[str, ...] = ()  # Other learning rate parameters to suggest lowering if training diverges.
     _PHASE: Callable[[Config], Phase[Supervision]]
 
     activation: str
@@ -111,23 +111,23 @@ class NetworkEstimator(Kept, BaseEstimator, ABC):
 
     @abstractmethod
     def _options(self, x: Any, schedule: Schedule, workers: Workers) -> Config:
-        """The parameters as options, for x [n, n_features]."""
+        """Convert the estimator's parameters to a `Config` for training on x [n, n_features]."""
 
     @abstractmethod
     def _unfilled(self, dtype: torch.dtype) -> nn.Module:
-        """A network like the one that was trained, with any weights."""
+        """Build a network with the fitted architecture and arbitrary weights."""
 
     @abstractmethod
     def _outputs_for(self, rows: Rows) -> Tensor:
-        """The logits [n, classes] of what was learnt."""
+        """Return the logits [n, outputs] of the fitted network for `rows`."""
 
     @abstractmethod
     def _check_same(self, config: Config) -> None:
-        """Refuse to go on with another network than the parameters ask for."""
+        """Raise if `config` describes a different architecture from the fitted one, which rules out a warm start."""
 
     @abstractmethod
     def _targets(self, y: Any, workers: Workers, *, warm: bool) -> Tensor:
-        """What the network is shown for y; unless it goes on `warm`, y decides its outputs."""
+        """Encode `y` as training targets. Unless this is a warm start, also derive the network's outputs from `y`."""
 
     def _make_plan(self, config: Config, phase: Phase[Supervision], *, warm: bool) -> NetworkPlan:
         """Return the plan that ends with `phase`. It begins with the fitted weights if `warm`, else with new ones."""
@@ -141,62 +141,74 @@ class NetworkEstimator(Kept, BaseEstimator, ABC):
         """Set the fitted attributes that describe pretraining."""
 
     def _weights(self, labels: Tensor, sample_weight: Any) -> Tensor | None:
-        """How much each example counts, if they differ."""
+        """Return the weight of each example in the loss, or None if the examples are unweighted."""
         return None if sample_weight is None else weight_tensor(sample_weight, len(labels))
 
     def _watch(self, config: Config, labels: Tensor, phase: Phase[Supervision]) -> Watch | None:  # noqa: ARG002
-        """What tells whether anything is learnt."""
+        """Return a monitor that detects when the network is not learning, or None if there is none."""
         return None
 
-    def _shown(self, rows: Rows, config: Config) -> Rows:  # noqa: ARG002 - for those who change them
-        """What is trained on, made of `rows`."""
+    def _shown(self, rows: Rows, config: Config) -> Rows:  # noqa: ARG002 - used by subclasses
+        """Return the examples to train on. Subclasses override this to add data augmentation."""
         return rows
 
     @with_default_modes
     def fit(self, X: Matrix, y: Any, sample_weight: Any = None) -> Self:
-        """Train on X [n, n_features], dense or CSR, and labels y [n] of any type, or [n, labels] of zeros and ones.
+        """Train the network on X and y, from scratch unless `warm_start` is set.
 
-        It begins anew, unless `warm_start` is set. A regressor's y are numbers. `sample_weight` [n] counts in the
-        loss of back-propagation, not in the score of early stopping.
+        Args:
+            X: Training data of shape [n, n_features], dense or CSR.
+            y: Targets. A classifier takes labels [n] of any type, or a multilabel matrix [n, labels] of zeros and ones.
+                A regressor takes numbers of shape [n] or [n, outputs].
+            sample_weight: Weight of each example in the supervised loss, of shape [n]. It does not affect the
+                validation score of early stopping.
+
+        Returns:
+            The estimator itself.
 
         Raises:
-            ValueError: a parameter, X or y is none that can be used, or the training diverged.
+            ValueError: A parameter or the data is invalid, or training diverged.
         """
         warm = bool(self.warm_start) and hasattr(self, "coefs_")
         with in_its_manner(self, *self._RATES, rate_name(self)), workers_of(self) as workers:
             x, y = self._checked(X, y, reset=not warm)
-            labels, held = self._targets(y, workers, warm=warm), None
+            labels, validation = self._targets(y, workers, warm=warm), None
             weights = self._weights(labels, sample_weight)
             if self.early_stopping:
                 fraction = real(self, "validation_fraction", below=1)
-                trained, others = divided(labels, fraction, workers.seed(self.random_state))
-                held = HeldOut(rows_of(x[others], labels[others]), self._outputs)
-                x, labels, weights = x[trained], labels[trained], None if weights is None else weights[trained]
+                train_indices, validation_indices = divided(labels, fraction, workers.seed(self.random_state))
+                validation = HeldOut(rows_of(x[validation_indices], labels[validation_indices]), self._outputs)
+                x, labels, weights = (
+                    x[train_indices],
+                    labels[train_indices],
+                    None if weights is None else weights[train_indices],
+                )
             workers = workers.on(x, labels, partitioned=self.partitioned)
             config = self._config(x, course(self), workers)
             phase, rows = self._weighted(self._phase(config), x, labels, weights, workers)
-            if held and capabilities_of(phase.plan.strategy).asynchronous:
+            if validation and capabilities_of(phase.plan.strategy).asynchronous:
                 raise UsageError(
-                    f"early_stopping needs workers that go in step, and under {config.parallel.strategy} each goes at "
-                    "its own pace: use strategy='averaging', or leave early_stopping out."
+                    f"early_stopping requires a synchronous strategy, but {config.parallel.strategy} is asynchronous. "
+                    "Use strategy='averaging', or set early_stopping=False."
                 )
             if warm:
                 self._check_same(config)
             best = BestWeights()
-            early_stopping = EarlyStopping(held, best, warm) if held else None
+            early_stopping = EarlyStopping(validation, best, warm) if validation else None
             workload = self._make_workload(config, phase, rows, workers, early_stopping, warm=warm)
-            losses = self._train(workload, config, [best] if held else [])
-            scores, best_score = workers.everyones((best.scores, best.score))[0] if held else ([], None)
+            losses = self._train(workload, config, [best] if validation else [])
+            scores, best_score = workers.everyones((best.scores, best.score))[0] if validation else ([], None)
+        # The state from which `partial_fit` resumes. Saved estimators store it under this name.
         self._going_on: tuple[str, list[TaskState]] | None = None
-        before = (self.loss_curve_, getattr(self, "validation_scores_", None) or []) if warm else ([], [])
-        self._take(workload.network, [*before[0], *losses], len(losses))
-        if held:
+        history = (self.loss_curve_, getattr(self, "validation_scores_", None) or []) if warm else ([], [])
+        self._take(workload.network, [*history[0], *losses], len(losses))
+        if validation:
             self.best_loss_ = None
-            self.validation_scores_, self.best_validation_score_ = [*before[1], *scores], best_score
+            self.validation_scores_, self.best_validation_score_ = [*history[1], *scores], best_score
         return self
 
     def _config(self, x: Any, schedule: Schedule, workers: Workers) -> Config:
-        """The parameters as options with nothing left open, for x [n, n_features]."""
+        """Return the `Config` for training on x [n, n_features], with every automatic option resolved."""
         offset = float(np.square(np.asarray(x.mean(axis=0), np.float64)).sum()) if x.ndim == 2 else 0.0
         examples, options = workers.examples(x.shape[0]), self._options(x, schedule, workers)
         options = options.changed(seed=workers.everyones(options.training.seed)[0])
@@ -212,20 +224,23 @@ class NetworkEstimator(Kept, BaseEstimator, ABC):
         if weights is None:
             return phase, rows_of(x, labels)
         if workers.sizes:
-            raise UsageError("weights are relative to those of all examples, which no rank has: leave partitioned out.")
+            raise UsageError(
+                "sample_weight and class_weight cannot be combined with partitioned=True, because the weights are "
+                "normalized over the full dataset. Remove the weights, or pass all data to every rank."
+            )
         return replace(phase, plan=phase.plan.weighted()), rows_of(x, with_weights(labels, weights))
 
     def _one_epoch(self, x: Any, labels: Tensor, sample_weight: Any, workers: Workers, *, first: bool) -> Self:
         workers = workers.on(x, labels, partitioned=self.partitioned)
         config, weights = self._config(x, "constant", workers), self._weights(labels, sample_weight)
         phase, rows = self._weighted(self._phase(config), x, labels, weights, workers)
-        under = f"{type(phase.plan.strategy).__name__}, {self.solver}, {workers.count}" + (
+        setup = f"{type(phase.plan.strategy).__name__}, {self.solver}, {workers.count}" + (
             " processes" if workers.comm else ""
         )
-        known, states = self._going_on if not first and self._going_on else ("", [])
-        states = states if known == under else []
-        made = len(states[0].errors) if states else 0
-        phase = replace(phase, plan=replace(phase.plan, stopping=FixedEpochs(made + 1), by_error=False))
+        previous_setup, states = self._going_on if not first and self._going_on else ("", [])
+        states = states if previous_setup == setup else []
+        epochs_done = len(states[0].errors) if states else 0
+        phase = replace(phase, plan=replace(phase.plan, stopping=FixedEpochs(epochs_done + 1), by_error=False))
         workload = self._make_workload(config, phase, rows, workers, warm=not first)
         for index, rank in enumerate(workers.local_ranks):
             workload.memories[rank] = MemoryCheckpoints({self._TASK: states[index]} if states else {})
@@ -235,7 +250,7 @@ class NetworkEstimator(Kept, BaseEstimator, ABC):
         leader = saved[0] or TaskState()
         errors, steps = workers.everyones((leader.errors, leader.steps))[0]
         progress = replace(leader, errors=tuple(errors), steps=steps, tensors={})
-        self._going_on = under, [state or progress for state in saved]
+        self._going_on = setup, [state or progress for state in saved]
         return self._take(workload.network, losses, len(losses))
 
     def _make_workload(
@@ -249,8 +264,8 @@ class NetworkEstimator(Kept, BaseEstimator, ABC):
         warm: bool,
     ) -> NetworkWorkload:
         workers.check(phase.plan.strategy)
-        few = len(rows) < TRIAL or workers.sizes  # a partition may have only a few of the classes
-        watch = None if few or phase.plan.loss or rows.labels is None else self._watch(config, rows.labels, phase)
+        too_few = len(rows) < TRIAL or workers.sizes  # a partition may have only a few of the classes
+        watch = None if too_few or phase.plan.loss or rows.labels is None else self._watch(config, rows.labels, phase)
         plan = self._make_plan(config, replace(phase, plan=replace(phase.plan, watch=watch)), warm=warm)
         return NetworkWorkload(plan, workers, config, self._shown(rows, config), early_stopping)
 
@@ -276,25 +291,27 @@ class NetworkEstimator(Kept, BaseEstimator, ABC):
         return self
 
     def _phase(self, config: Config) -> Phase[Supervision]:
-        """How the network is trained."""
+        """Return the supervised training phase, with the estimator's strategy and stopping criterion."""
         phase = type(self)._PHASE(config)
         strategy = chosen(self.strategy, with_rule(phase.plan.strategy, self._refined))
         return replace(phase, plan=replace(phase.plan, strategy=strategy, stopping=self._ending(phase.plan.stopping)))
 
     def _refined(self, rule: Rule) -> Rule:
-        """The update rule, with what the options of a run do not say."""
+        """Return `rule` with the optimizer settings that only estimators have, such as Nesterov momentum."""
         return rule
 
-    def _ending(self, usual: Stopping) -> Stopping:
-        """As `usual`, the criterion that the options make, but for what they do not say."""
-        asked, tol = self.n_iter_no_change, real_or_none(self, "tol")
-        patience = usual.limit if asked == inf else None if asked is None else whole(self, "n_iter_no_change", 1)
+    def _ending(self, default: Stopping) -> Stopping:
+        """Return the stopping criterion: `default`, adjusted for `early_stopping` and `n_iter_no_change`."""
+        requested, tol = self.n_iter_no_change, real_or_none(self, "tol")
+        patience = (
+            default.limit if requested == inf else None if requested is None else whole(self, "n_iter_no_change", 1)
+        )
         if self.early_stopping:
-            return Patience(patience or _PATIENCE, usual.limit, _TOLERANCE if tol is None else tol)
-        return replace(usual, patience=patience) if isinstance(usual, Convergence) and patience else usual
+            return Patience(patience or _PATIENCE, default.limit, _TOLERANCE if tol is None else tol)
+        return replace(default, patience=patience) if isinstance(default, Convergence) and patience else default
 
     def _tolerance(self) -> float | None:
-        """Of the RMS error, whose fall ends training; None where nothing does."""
+        """Return the tolerance of the convergence check on the RMS training error, or None if the check is disabled."""
         return real_or_none(self, "tol") if self.n_iter_no_change is None or self.tol is not None else _TOLERANCE
 
     def _rebuild_network(self) -> nn.Module:
@@ -310,8 +327,8 @@ class NetworkEstimator(Kept, BaseEstimator, ABC):
         return self._outputs_for(rows_of(x))
 
     def _checked(self, X: Matrix, y: Any, *, reset: bool) -> Any:
-        kinds = accepted(choice(self, "dtype", Arithmetic)) if reset else [self.coefs_[0].dtype]
-        x, targets = validate_data(self, X, y, accept_sparse="csr", dtype=kinds, reset=reset, multi_output=True)
+        dtypes = accepted(choice(self, "dtype", Arithmetic)) if reset else [self.coefs_[0].dtype]
+        x, targets = validate_data(self, X, y, accept_sparse="csr", dtype=dtypes, reset=reset, multi_output=True)
         if reset:
             self._tell_range(x)
         return x, targets
@@ -328,8 +345,8 @@ class NetworkEstimator(Kept, BaseEstimator, ABC):
         return ParallelOptions(strategy=strategy_name(self.strategy), workers=workers.count)
 
     def _batch(self, examples: int, workers: Workers) -> int | None:
-        asked = None if self.batch_size == "auto" else whole(self, "batch_size", 1)
-        return None if asked is None else fitting(asked, workers.examples(examples), workers.count)
+        requested = None if self.batch_size == "auto" else whole(self, "batch_size", 1)
+        return None if requested is None else fitting(requested, workers.examples(examples), workers.count)
 
     def _describe_epoch(self, epoch: Epoch, seconds: float) -> str:
         result = f"{epoch.task}, epoch {epoch.number}: {epoch.quantity} {epoch.error:.4g}"

@@ -1,4 +1,4 @@
-"""Validation of the estimators' parameters, and translation of scikit-learn's names into our options.
+"""Validation of estimator parameters, and their translation from scikit-learn names to training options.
 
 Parameters are validated when `fit` begins, because scikit-learn requires `__init__` only to store them.
 """
@@ -28,37 +28,30 @@ from anabranch.utils.fields import Usual, to_stored_options
 from anabranch.utils.option_names import STRATEGY_ALIASES, to_standard_name
 
 Arithmetic = Literal["input", Precision]
-"""input: that of X where it is float32 or float64, else float64; bf16-mixed: bfloat16 products, float32 weights."""
+"""An estimator's `dtype`. "input" means float32 if X is float32, and otherwise float64."""
 
 
 RandomState = int | np.random.RandomState | None
-"""Where chance comes from: a seed, a stream, or NumPy's global stream."""
+"""A source of randomness: a seed, a `RandomState`, or None for NumPy's global RNG."""
 
 
-def whole(estimator: Any, name: str, least: int) -> int:
-    """The parameter of this name, a whole number.
-
-    Raises:
-        TypeError: it is none.
-        ValueError: it is less than `least`.
-    """
-    return int(check_scalar(getattr(estimator, name), name, Integral, min_val=least))
+def whole(estimator: Any, name: str, minimum: int) -> int:
+    """Return the estimator's parameter `name`, after checking that it is an integer of at least `minimum`."""
+    return int(check_scalar(getattr(estimator, name), name, Integral, min_val=minimum))
 
 
-def real(estimator: Any, name: str, least: float = 0.0, below: float = inf, *, positive: bool = False) -> float:
-    """The parameter of this name, in [least, below); or above `least`, where it must be `positive`.
+def real(estimator: Any, name: str, minimum: float = 0.0, below: float = inf, *, positive: bool = False) -> float:
+    """Return the estimator's parameter `name`, after checking that it is a number in [minimum, below).
 
-    Raises:
-        TypeError: it is no number.
-        ValueError: it lies elsewhere.
+    With `positive`, the lower bound is exclusive.
     """
     value = getattr(estimator, name)
     bounds = "neither" if positive else "left"
-    return float(check_scalar(value, name, Real, min_val=least, max_val=below, include_boundaries=bounds))
+    return float(check_scalar(value, name, Real, min_val=minimum, max_val=below, include_boundaries=bounds))
 
 
 def real_or_none(estimator: Any, name: str, below: float = inf) -> float | None:
-    """As `real`, of a parameter that may be None."""
+    """Return the estimator's parameter `name`, after checking that it is None or a number in [0, below)."""
     return None if getattr(estimator, name) is None else real(estimator, name, below=below)
 
 
@@ -70,7 +63,7 @@ def get_parameter(estimator: Any, name: str) -> Any:
 
 
 def choice(estimator: Any, name: str, kind: Any) -> Any:
-    """The parameter of this name, one of those in the literal type `kind`."""
+    """Return the estimator's parameter `name`, after checking that it is a value of the `Literal` type `kind`."""
     value, known = get_parameter(estimator, name), get_args(kind)
     if value not in known:
         raise unknown_name(to_standard_name(name), str(value), known)
@@ -78,9 +71,10 @@ def choice(estimator: Any, name: str, kind: Any) -> Any:
 
 
 def precision(arithmetic: Arithmetic, dtype: np.dtype[Any]) -> Precision:
-    """What `arithmetic` means for data of this type.
+    """Return the training precision, given the estimator's `dtype` parameter `arithmetic` and the dtype of the data.
 
-    What goes on by `partial_fit` keeps the type of its weights, and so does X, if another is asked for meanwhile.
+    When training continues, X is converted to the dtype of the fitted weights. That dtype wins if the parameter has
+    been changed in between.
     """
     if arithmetic == "input" or dtype not in accepted(arithmetic):
         return "float32" if dtype == np.float32 else "float64"
@@ -88,89 +82,102 @@ def precision(arithmetic: Arithmetic, dtype: np.dtype[Any]) -> Precision:
 
 
 def accepted(arithmetic: Arithmetic) -> list[type]:
-    """The types which X may keep; another is converted to the first."""
+    """Return the dtypes that X may have at this precision. X is converted to the first if it has any other dtype."""
     if arithmetic == "input":
         return [np.float64, np.float32]
     return [np.float64 if arithmetic == "float64" else np.float32]
 
 
 def seed_of(random_state: Any) -> int:
-    """A whole number is the seed itself, as of `anabranch train --seed`; else it is drawn."""
-    chance = check_random_state(random_state)
-    return int(random_state) if isinstance(random_state, Integral) else draw_seed(chance)
+    """Return `random_state` if it is an integer, and otherwise draw a seed from it."""
+    rng = check_random_state(random_state)
+    return int(random_state) if isinstance(random_state, Integral) else draw_seed(rng)
 
 
-def draw_seed(chance: np.random.RandomState) -> int:
-    """The next seed of a stream."""
-    return int(chance.randint(np.iinfo(np.int32).max))
+def draw_seed(rng: np.random.RandomState) -> int:
+    """Draw a seed from `rng`."""
+    return int(rng.randint(np.iinfo(np.int32).max))
 
 
 def fitting(batch: int, examples: int, workers: int) -> int:
-    """`batch`, or as many examples as the smallest shard has."""
+    """Return the batch size, limited to the number of examples in the smallest shard."""
     return max(1, min(batch, examples // workers))
 
 
 def strategy_name(strategy: Any) -> str:
-    """Which entry of the catalogue says what goes with `strategy`.
-
-    Raises:
-        TypeError: it is neither a name nor a strategy.
-    """
+    """Return the registered name for a strategy name, alias or object. Unregistered objects count as "averaging"."""
     if isinstance(strategy, str):
         return STRATEGY_ALIASES.get(strategy, strategy)
     if isinstance(strategy, type) or not callable(getattr(strategy, "run", None)):
         names = ", ".join(sorted(name for name, entry in CATALOGUE.items() if entry.parts is None))
-        raise TypeError(f"strategy is {strategy!r}: use a name ({names}), or an object such as Averaging(every=16).")
+        raise TypeError(
+            f"strategy must be a name ({names}) or an object such as Averaging(every=16), got {strategy!r}."
+        )
     return name_of(strategy) or "averaging"
 
 
 def with_rule(strategy: Strategy, change: Callable[[Rule], Rule]) -> Strategy:
-    """`strategy` with another update rule, if it has one."""
-    made: Any = strategy
-    rule = rule_of(made)
-    if rule and is_dataclass(made) and change(rule) != rule:
-        made = replace(cast(Any, made), rule=change(rule))
-    return cast(Strategy, made)
+    """Return `strategy` with `change` applied to its optimizer settings, if it has any."""
+    result: Any = strategy
+    rule = rule_of(result)
+    if rule and is_dataclass(result) and change(rule) != rule:
+        result = replace(cast(Any, result), rule=change(rule))
+    return cast(Strategy, result)
 
 
-def chosen(strategy: Any, named: Strategy) -> Strategy:
-    """`strategy` with the update rule of `named`, the strategy that the catalogue gave for the other parameters."""
-    result: Any = named if isinstance(strategy, str) else strategy
+def chosen(strategy: Any, configured: Strategy) -> Strategy:
+    """Return the strategy to train with, given the estimator's `strategy` parameter.
+
+    `configured` is the strategy built from the estimator's other parameters. It is returned if `strategy` is a name. If
+    `strategy` is an object, it only takes the optimizer settings of `configured`.
+    """
+    result: Any = configured if isinstance(strategy, str) else strategy
     if (capabilities_of(result).parts or 1) > 1 and name_of(result) is not None:
-        raise UsageError("a network in parts is for `anabranch train` and `anabranch.fit`: use another strategy.")
+        raise UsageError(
+            "Estimators do not support model-parallel strategies. Choose another strategy, or use `anabranch.fit` or "
+            "`anabranch train`."
+        )
     if isinstance(strategy, str):
-        return named
+        return configured
     if capabilities_of(strategy).served:
-        raise UsageError("ranks that serve are for `anabranch train`: leave hosting out of the strategy.")
+        raise UsageError(
+            "Estimators do not support dedicated parameter servers. Remove `hosting` from the strategy, or use "
+            "`anabranch train`."
+        )
     rule = rule_of(strategy)
     if rule and is_dataclass(strategy):
         if rule not in [f.default for f in fields(strategy) if f.name == "rule"]:
             name = type(strategy).__name__
-            raise UsageError(f"the update rule comes from the estimator's parameters: leave it out of {name}(…).")
-        result = replace(cast(Any, strategy), rule=rule_of(named) or rule)
+            raise UsageError(f"The estimator's parameters configure the optimizer. Remove `rule` from {name}(...).")
+        result = replace(cast(Any, strategy), rule=rule_of(configured) or rule)
     return cast(Strategy, result)
 
 
 @contextmanager
 def in_its_manner(estimator: Any, *rates: str) -> Iterator[None]:
-    """Raise our errors as ValueError, which scikit-learn's users expect; the parameters `rates` may be too high.
+    """Convert Anabranch errors to the `ValueError` that scikit-learn users expect, and undo a failed fit.
 
-    What fails leaves the estimator as it was.
+    Any exception restores the estimator's attributes. `rates` names the learning rate parameters to suggest lowering if
+    training diverges.
     """
     try:
-        with _undone(estimator):
+        with _restore_on_error(estimator):
             yield
     except DivergedError as error:
-        now = {name: getattr(estimator, name) for name in rates}
-        lower = " or ".join(f"{name} (now {rate:g})" if isinstance(rate, Real) else name for name, rate in now.items())
-        what = f"{type(estimator).__name__} diverged (its loss or weights became infinite or NaN)"
-        raise ValueError(f"{what}: lower {lower}, or scale the features to [0, 1].") from error
+        values = {name: getattr(estimator, name) for name in rates}
+        suggestions = " or ".join(
+            f"{name} (now {rate:g})" if isinstance(rate, Real) else name for name, rate in values.items()
+        )
+        raise ValueError(
+            f"{type(estimator).__name__} diverged: its loss or weights became infinite or NaN. Lower "
+            f"{suggestions}, or scale the features to [0, 1]."
+        ) from error
     except AnabranchError as error:
         raise ValueError(error.in_python()) from error
 
 
 @contextmanager
-def _undone(estimator: object) -> Iterator[None]:
+def _restore_on_error(estimator: object) -> Iterator[None]:
     before = dict(vars(estimator))
     try:
         yield
@@ -180,104 +187,98 @@ def _undone(estimator: object) -> Iterator[None]:
         raise
 
 
-# Parameters whose name or meaning in scikit-learn differs from ours.
-
-
-ADAM_RATE = 0.001  # scikit-learn's learning_rate_init
-_MOMENTUM = 0.9  # scikit-learn's, which its adam does not use
+ADAM_RATE = 0.001  # scikit-learn's default learning_rate_init.
+_MOMENTUM = 0.9  # scikit-learn's default momentum, which it ignores for Adam.
 
 
 def learning_rate(estimator: Any) -> float:
-    """The learning rate at the start: `learning_rate`, or `learning_rate_init` where that is given.
-
-    Raises:
-        TypeError: it is no number.
-        ValueError: it is not positive.
-        UsageError: both are given and differ, or `learning_rate` is a course that only scikit-learn has.
-    """
-    value, named, usual = estimator.learning_rate, estimator.learning_rate_init, _usual(estimator, "learning_rate")
-    worded = isinstance(value, str)
-    if worded and value != "constant":
+    """Return the initial learning rate: `learning_rate_init` if it is set, and otherwise `learning_rate`."""
+    value, initial, default = (
+        estimator.learning_rate,
+        estimator.learning_rate_init,
+        _get_default(estimator, "learning_rate"),
+    )
+    is_schedule = isinstance(value, str)
+    if is_schedule and value != "constant":
+        raise UsageError(f"learning_rate={value!r} is not supported. Remove it, and use schedule='linear' or 'cosine'.")
+    if initial is None:
+        return Usual(default) if is_schedule else suggested(estimator, "learning_rate")
+    if not is_schedule and value not in (default, initial):
         raise UsageError(
-            f"learning_rate has no course {value!r} here: leave it out, and use schedule='linear' or 'cosine'."
-        )
-    if named is None:
-        return Usual(usual) if worded else suggested(estimator, "learning_rate")
-    if not worded and value not in (usual, named):
-        raise UsageError(
-            f"learning_rate is {value}, and learning_rate_init, its other name, {named}: give one of them."
+            f"learning_rate={value} conflicts with its alias learning_rate_init={initial}. Set only one of them."
         )
     return real(estimator, "learning_rate_init", positive=True)
 
 
 def suggested(estimator: Any, name: str) -> float:
-    """A learning rate; where it is the default, what suits the training better may replace it.
-
-    Raises:
-        TypeError: it is no number.
-        ValueError: it is not positive.
-    """
+    """Return the learning rate parameter `name`. Its default value is marked so that a better rate may replace it."""
     value = real(estimator, name, positive=True)
-    return Usual(value) if value == _usual(estimator, name) else value
+    return Usual(value) if value == _get_default(estimator, name) else value
 
 
 def rate_name(estimator: Any) -> str:
-    """By which name the learning rate was given."""
-    worded = estimator.learning_rate_init is not None or isinstance(estimator.learning_rate, str)
-    return "learning_rate_init" if worded else "learning_rate"
+    """Return the name of the parameter that sets the learning rate, for error messages."""
+    uses_alias = estimator.learning_rate_init is not None or isinstance(estimator.learning_rate, str)
+    return "learning_rate_init" if uses_alias else "learning_rate"
 
 
 def course(estimator: Any) -> Schedule:
-    """The schedule; the word "constant" as `learning_rate` is one, too."""
+    """Return the learning rate schedule, taking scikit-learn's `learning_rate="constant"` into account."""
     schedule = cast(Schedule, choice(estimator, "schedule", Schedule))
     if not isinstance(estimator.learning_rate, str):
         return schedule
-    if schedule not in ("constant", _usual(estimator, "schedule")):
+    if schedule not in ("constant", _get_default(estimator, "schedule")):
         raise UsageError(
-            f"schedule is {schedule!r}, but learning_rate {estimator.learning_rate!r}: name the rate by "
-            "learning_rate_init, and leave learning_rate out."
+            f"schedule={schedule!r} conflicts with learning_rate={estimator.learning_rate!r}. Remove learning_rate, "
+            "and set the rate with learning_rate_init."
         )
     return "constant"
 
 
 def units(estimator: Any) -> Activation:
-    """Of the hidden layers; scikit-learn calls sigmoid ones logistic."""
-    found = "sigmoid" if estimator.activation == "logistic" else choice(estimator, "activation", Activation)
-    return cast(Activation, found)
+    """Return the activation of the hidden layers, translating scikit-learn's "logistic" to "sigmoid"."""
+    activation = "sigmoid" if estimator.activation == "logistic" else choice(estimator, "activation", Activation)
+    return cast(Activation, activation)
 
 
 def solver(estimator: Any) -> RuleName:
-    """The update rule."""
+    """Return the name of the optimizer, after validating the estimator's `solver`."""
     if estimator.solver == "lbfgs":
         raise UsageError(
-            "solver 'lbfgs' needs all examples at each step, and here they come in minibatches: use solver='adam' with "
-            f"learning_rate_init={ADAM_RATE}, or 'sgd'."
+            "solver='lbfgs' is not supported, because it needs the full dataset in every step. Use solver='sgd', or "
+            f"solver='adam' with learning_rate_init={ADAM_RATE}."
         )
     return cast(RuleName, choice(estimator, "solver", RuleName))
 
 
 def momentum(estimator: Any) -> float | None:
-    """Of sgd; scikit-learn's default goes with adam, too, and means nothing there."""
+    """Return the SGD momentum. For other solvers, scikit-learn's default of 0.9 is accepted and ignored."""
     value = real_or_none(estimator, "momentum", below=1)
     return None if estimator.solver != "sgd" and value == _MOMENTUM else value
 
 
 def check_left_alone(estimator: Any, remedies: dict[str, str]) -> None:
-    """Refuse parameters that are there for their defaults alone, which programs written for scikit-learn may name."""
+    """Raise if a parameter that exists only for scikit-learn compatibility differs from its default.
+
+    `remedies` maps the name of each such parameter to the rest of its error message.
+    """
     for name, remedy in remedies.items():
-        if getattr(estimator, name) != _usual(estimator, name):
+        if getattr(estimator, name) != _get_default(estimator, name):
             raise UsageError(f"{name} {remedy}.")
 
 
-def _usual(estimator: Any, name: str) -> Any:
-    """The default of a parameter, which a class derived from ours may have left out of its own."""
+def _get_default(estimator: Any, name: str) -> Any:
+    """Return the default of parameter `name`, searching the base classes if a subclass does not declare it."""
     kind: Any = type(estimator)
-    return next(defaults[name] for defaults in _defaults(kind) if name in defaults)
+    return next(defaults[name] for defaults in _get_constructor_defaults(kind) if name in defaults)
 
 
 @cache
-def _defaults(kind: type) -> list[dict[str, Any]]:
-    """Those of `kind`, and of each class that it is derived from. Reading them takes longer than a small batch."""
+def _get_constructor_defaults(kind: type) -> list[dict[str, Any]]:
+    """Return the constructor defaults of `kind` and of each base class.
+
+    The result is cached, because inspecting the signatures takes longer than training on a small batch.
+    """
     signatures = (inspect.signature(each).parameters for each in kind.__mro__ if each is not object)
     return [{name: parameter.default for name, parameter in parameters.items()} for parameters in signatures]
 
@@ -285,10 +286,9 @@ def _defaults(kind: type) -> list[dict[str, Any]]:
 def training_options(
     estimator: Any, x: Any, *, schedule: Schedule, batch_size: int | None, tolerance: float | None
 ) -> TrainingOptions:
-    """Those of training on x [n, n_features]; without a `tolerance` nothing ends it before its last epoch.
+    """Validate the estimator's parameters, and convert them to options for training on x [n, n_features].
 
-    Raises:
-        TypeError, ValueError, UsageError: a parameter is none that can be used.
+    If `tolerance` is None, training runs for all epochs.
     """
     options = TrainingOptions(
         epochs=whole(estimator, "max_iter", 1),

@@ -1,4 +1,7 @@
-"""Estimators in files: one safetensors file, whose metadata hold everything that is no tensor, as JSON. No pickle."""
+"""Saving and loading of estimators without pickle.
+
+An estimator is stored bit for bit in one safetensors file. Values other than tensors are JSON in the file's metadata.
+"""
 
 import inspect
 import json
@@ -22,112 +25,104 @@ from anabranch.utils.files import write_bytes
 from anabranch.utils.tensorfile import tensor_bytes
 from anabranch.utils.torch_modes import with_default_modes
 
-# Values of an estimator as JSON and named tensors, and back again to the bit: what files hold instead of pickles.
-
-
 Json = Any
 
 _CLASSES: dict[str, type] = {
     kind.__name__: kind
     for kind in (Rule, Hosting, TaskState, *(type(entry.make(DEFAULT_RULE)) for entry in CATALOGUE.values()))
 }
-ESTIMATORS: dict[str, type] = {}  # by their names, as they come to be: they are made of values, too
-_OLD_BEHAVIOR = {"steps": "plain"}  # where the default of a new parameter would change how an old estimator trains
+ESTIMATORS: dict[str, type] = {}  # Estimator classes by name. Each is registered when it is defined.
+_OLD_BEHAVIOR = {"steps": "plain"}  # New parameters whose default would change how an old estimator trains.
 _FLOATS = ("float32", "float64")
-_PLAIN = (bool, int, float, str, type(None))  # what JSON has
+_JSON_SCALARS = (bool, int, float, str, type(None))
 
 
 class Packer:
-    """Puts values away.
+    """A serializer that converts values to JSON data and named tensors.
 
     Attributes:
-        tensors: what does not go into JSON, by names that it refers to.
+        tensors: Tensors collected so far, by the names that the JSON data refers to.
     """
 
     def __init__(self) -> None:
         self.tensors: dict[str, Tensor] = {}
 
     def pack(self, value: object, name: str) -> Json:
-        """The JSON of `value`; `name` says where it stood.
-
-        Raises:
-            TypeError: there is no form for it.
-        """
+        """Convert `value` to JSON data. `name` is its attribute path, used in tensor names and error messages."""
         match value:
             case None | bool() | int() | float() | str():
                 return value
             case np.generic():
-                return self._tagged("scalar", self.pack(np.asarray(value), name))
+                return self._tag("scalar", self.pack(np.asarray(value), name))
             case np.ndarray():
-                return self._array(value, name)
+                return self._pack_array(value, name)
             case Tensor():
-                return self._tagged("tensor", self._put(value, name))
+                return self._tag("tensor", self._add_tensor(value, name))
             case list():
                 return [self.pack(item, f"{name}.{number}") for number, item in enumerate(value)]
             case tuple():
-                return self._tagged("tuple", self.pack(list(value), name))
+                return self._tag("tuple", self.pack(list(value), name))
             case dict():
-                return self._fields(value, "dict", name)
+                return self._pack_fields(value, "dict", name)
             case np.random.RandomState():
-                return self._tagged("random state", self.pack(value.get_state(legacy=False), name))
+                return self._tag("random state", self.pack(value.get_state(legacy=False), name))
         kind = type(value).__name__
         if is_dataclass(value) and type(value) is _CLASSES.get(kind):
-            return self._fields({f.name: getattr(value, f.name) for f in fields(value)}, kind, name)
+            return self._pack_fields({f.name: getattr(value, f.name) for f in fields(value)}, kind, name)
         if type(value) is ESTIMATORS.get(kind):
-            return self._fields(vars(value), kind, name)
-        raise TypeError(f"{name} is {value!r}, which a file has no form for")
+            return self._pack_fields(vars(value), kind, name)
+        raise TypeError(f"Cannot save {name}={value!r}: its type is not supported. Use pickle instead.")
 
-    def _fields(self, values: Mapping[str, object], kind: str, name: str) -> Json:
-        within = f"{name}." if name else ""
-        return self._tagged(kind, {key: self.pack(value, within + key) for key, value in values.items()})
+    def _pack_fields(self, values: Mapping[str, object], kind: str, name: str) -> Json:
+        prefix = f"{name}." if name else ""
+        return self._tag(kind, {key: self.pack(value, prefix + key) for key, value in values.items()})
 
-    def _array(self, value: Array, name: str) -> Json:
+    def _pack_array(self, value: Array, name: str) -> Json:
         if value.dtype.name in _FLOATS and value.ndim:
-            return self._tagged("array", self._put(torch.from_numpy(np.array(value, order="C")), name))
+            return self._tag("array", self._add_tensor(torch.from_numpy(np.array(value, order="C")), name))
         items = value.ravel().tolist()
-        if value.dtype.kind not in "biufUO" or not all(isinstance(item, _PLAIN) for item in items):
-            raise TypeError(f"{name} holds values of type {value.dtype}, which a file has no form for")
-        return self._tagged("list", [str(value.dtype), list(value.shape), items])
+        if value.dtype.kind not in "biufUO" or not all(isinstance(item, _JSON_SCALARS) for item in items):
+            raise TypeError(f"Cannot save {name}: arrays of dtype {value.dtype} are not supported. Use pickle instead.")
+        return self._tag("list", [str(value.dtype), list(value.shape), items])
 
-    def _put(self, tensor: Tensor, name: str) -> str:
+    def _add_tensor(self, tensor: Tensor, name: str) -> str:
         self.tensors[name] = tensor
         return name
 
     @staticmethod
-    def _tagged(kind: str, held: Json) -> Json:
-        return {"is": kind, "of": held}
+    def _tag(kind: str, payload: Json) -> Json:
+        return {"is": kind, "of": payload}
 
 
 def unpack(packed: Json, tensors: Mapping[str, Tensor]) -> Any:
-    """The value of a `Packer`'s JSON.
+    """Rebuild a value from the JSON data and tensors that a `Packer` produced.
 
-    Raises:
-        KeyError, TypeError, ValueError: it is none.
+    Malformed data raises `KeyError`, `TypeError` or `ValueError`.
     """
     if isinstance(packed, list):
         return [unpack(item, tensors) for item in packed]
     if not isinstance(packed, dict):
         return packed
-    kind, held = packed["is"], packed["of"]
+    kind, payload = packed["is"], packed["of"]
     match kind:
         case "tensor":
-            return tensors[held]
+            return tensors[payload]
         case "array":
-            return tensors[held].numpy()
+            return tensors[payload].numpy()
         case "list":
-            dtype, shape, items = held
+            dtype, shape, items = payload
             return np.array(items, dtype=dtype).reshape(shape)
         case "scalar":
-            return unpack(held, tensors)[()]
+            return unpack(payload, tensors)[()]
         case "tuple":
-            return tuple(unpack(held, tensors))
+            return tuple(unpack(payload, tensors))
         case "dict":
-            return {key: unpack(item, tensors) for key, item in held.items()}
+            return {key: unpack(item, tensors) for key, item in payload.items()}
         case "random state":
-            stream = np.random.RandomState()
-            stream.set_state(unpack(held, tensors))
-            return stream
-    values = {key: unpack(item, tensors) for key, item in held.items()}
+            rng = np.random.RandomState()
+            rng.set_state(unpack(payload, tensors))
+            return rng
+    values = {key: unpack(item, tensors) for key, item in payload.items()}
     if kind in _CLASSES:
         return _CLASSES[kind](**values)
     estimator = ESTIMATORS[kind]()
@@ -144,7 +139,7 @@ def upgrade_state(cls: type, state: Mapping[str, Any]) -> dict[str, Any]:
     built_in = next(base for base in cls.__mro__ if base.__module__.startswith(f"{__package__}."))
     parameters = inspect.signature(built_in).parameters
     added = {name: _OLD_BEHAVIOR.get(name, parameter.default) for name, parameter in parameters.items()}
-    if "loss_curve_" in state:  # release 0.1.0 had only softmax classifiers, and lacked these fitted attributes
+    if "loss_curve_" in state:  # Release 0.1.0 had only softmax classifiers, and lacked these fitted attributes.
         added |= {
             "n_layers_": len(state["coefs_"]) + 1,
             "n_outputs_": len(state["intercepts_"][-1]),
@@ -157,11 +152,11 @@ def upgrade_state(cls: type, state: Mapping[str, Any]) -> dict[str, Any]:
 
 
 FORMAT = 1
-_KEY = "anabranch"  # of the metadata
+_KEY = "anabranch"  # Key of the JSON data in the safetensors metadata.
 
 
 class Kept:
-    """An estimator that can be written to a file and read again."""
+    """A mixin that adds `save` and `load` to an estimator."""
 
     def __init_subclass__(cls) -> None:
         super().__init_subclass__()
@@ -172,53 +167,58 @@ class Kept:
 
     @with_default_modes
     def save(self, path: str | os.PathLike[str]) -> None:
-        """Write parameters and everything learnt to the file `path`, whole or not at all; `load` reads it.
+        """Save the parameters and fitted attributes to the safetensors file `path`, which `load` can read.
+
+        The file is written atomically.
 
         Raises:
-            TypeError: a parameter has no form in a file, such as a strategy of one's own.
-            OSError: the file cannot be written.
+            TypeError: A parameter cannot be serialized, such as a custom strategy.
+            OSError: The file cannot be written.
         """
         packer = Packer()
-        held = {"format": FORMAT, "version": __version__, "estimator": packer.pack(self, "")}
-        content = tensor_bytes(packer.tensors, {_KEY: json.dumps(held)})
+        metadata = {"format": FORMAT, "version": __version__, "estimator": packer.pack(self, "")}
+        content = tensor_bytes(packer.tensors, {_KEY: json.dumps(metadata)})
         try:
             write_bytes(Path(path), content)
         except StorageError as error:
             reason = getattr(error.__cause__, "strerror", None) or error
-            raise OSError(f"cannot save to {path}: {reason}.") from error
+            raise OSError(f"Cannot save the estimator to {path}: {str(reason).rstrip('.')}.") from error
 
     @classmethod
     @with_default_modes
     def load(cls, path: str | os.PathLike[str]) -> Self:
-        """The estimator in the file `path`: it predicts the same bits as the one that was saved.
+        """Load an estimator that `save` wrote to `path`. Its predictions are bitwise identical to the original's.
 
         Raises:
-            OSError: the file cannot be read.
-            ValueError: it is damaged, or holds no estimator of this class, or one of a later version.
+            OSError: The file cannot be read.
+            ValueError: The file is damaged, holds no estimator of this class, or has a newer format.
         """
         if Path(path).is_dir():
-            raise IsADirectoryError(f"{path} is a folder: give a file that {cls.__name__}.save has written.")
+            raise IsADirectoryError(f"{path} is a directory. Pass a file written by {cls.__name__}.save.")
         try:
             with safetensors.safe_open(path, framework="pt") as file:
-                held = json.loads((file.metadata() or {}).get(_KEY, "{}"))
-                tensors = {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118 - it is no dict
+                metadata = json.loads((file.metadata() or {}).get(_KEY, "{}"))
+                tensors = {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118 - not a dict
         except (safetensors.SafetensorError, ValueError) as error:
-            raise ValueError(f"{path} is no file of {cls.__name__}.save, or is damaged: {error}.") from error
-        _check(held, cls, path)
+            raise ValueError(f"{path} is damaged or was not written by {cls.__name__}.save: {error}.") from error
+        _check_metadata(metadata, cls, path)
         try:
-            estimator: Self = unpack(held["estimator"], tensors)
+            estimator: Self = unpack(metadata["estimator"], tensors)
         except (AnabranchError, AttributeError, KeyError, TypeError, ValueError) as error:
-            raise ValueError(f"{path} is damaged ({error!r}): restore it from a copy.") from error
+            raise ValueError(f"{path} is damaged ({error!r}). Restore it from a backup.") from error
         return estimator
 
 
-def _check(held: Any, cls: type, path: str | os.PathLike[str]) -> None:
-    """Refuse what is no estimator of `cls` that this version can read."""
-    known = isinstance(held, dict) and {"format", "version", "estimator"} <= held.keys()
-    if not known or not isinstance(held["estimator"], dict):
-        raise ValueError(f"{path} holds no estimator: give a file that {cls.__name__}.save has written.")
-    if held["format"] != FORMAT:
-        raise ValueError(f"{path} was saved by Anabranch {held['version']}, in a format that this one cannot read.")
-    name = held["estimator"].get("is")
+def _check_metadata(metadata: Any, cls: type, path: str | os.PathLike[str]) -> None:
+    """Raise unless the file's metadata describes an estimator of class `cls` in a format that this version reads."""
+    has_keys = isinstance(metadata, dict) and {"format", "version", "estimator"} <= metadata.keys()
+    if not has_keys or not isinstance(metadata["estimator"], dict):
+        raise ValueError(f"{path} does not contain an estimator. Pass a file written by {cls.__name__}.save.")
+    if metadata["format"] != FORMAT:
+        raise ValueError(
+            f"{path} was saved by Anabranch {metadata['version']} in a format that this version cannot read. Upgrade "
+            "Anabranch."
+        )
+    name = metadata["estimator"].get("is")
     if name != cls.__name__:
-        raise ValueError(f"{path} was saved by {name}: read it with {name}.load.")
+        raise ValueError(f"{path} was saved by {name}. Load it with {name}.load.")

@@ -1,4 +1,4 @@
-"""`BernoulliRBM`: takes the place of scikit-learn's."""
+"""`BernoulliRBM`: a drop-in replacement for scikit-learn's restricted Boltzmann machine."""
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -51,54 +51,70 @@ from anabranch.utils.status import printing_status
 from anabranch.utils.torch_modes import with_default_modes
 
 Algorithm = Literal["pcd", "cd"]
-INITIAL_STD = 0.01  # of weights, as in scikit-learn
+INITIAL_STD = 0.01  # Standard deviation of the initial weights, as in scikit-learn.
 
 
 class BernoulliRBM(ClassNamePrefixFeaturesOutMixin, TransformerMixin, Kept, BaseEstimator):
-    """A restricted Boltzmann machine with binary units, in the place of `sklearn.neural_network.BernoulliRBM`.
+    """Restricted Boltzmann machine with binary units, a replacement for `sklearn.neural_network.BernoulliRBM`.
 
-    The parameters up to `random_state` and all attributes are scikit-learn's. So is the algorithm where the others are
-    left alone: persistent contrastive divergence (Tieleman 2008) with `batch_size` chains, each of which takes one
-    Gibbs step for a minibatch; plain gradient descent; initial weights that are the same for the same `random_state`.
-    It differs in that examples are shuffled in each epoch, unless `shuffle` is False, and that minibatches of an epoch
-    differ in size by one at most. Values outside [0, 1] are taken as they come, but mean nothing to a binary unit.
+    The parameters up to `random_state` and all attributes match scikit-learn's. With the other parameters at their
+    defaults, so does the algorithm: persistent contrastive divergence (Tieleman 2008) with `batch_size` chains, one
+    Gibbs step per minibatch, plain SGD, and the same initial weights for the same `random_state`. There are two
+    differences: the examples are shuffled in each epoch by default, and the minibatches of an epoch differ in size by
+    at most one. X should lie in [0, 1]. Other values are not rescaled, and are meaningless for binary units.
 
     Args:
-        n_components: hidden units.
-        learning_rate: of plain gradient descent, on the mean over a minibatch.
-        batch_size: examples of a minibatch on each worker, and persistent chains; the smallest shard, if that is less.
-        n_iter: epochs of `fit`; 0 leaves the initial weights.
-        verbose: whether `fit` prints the pseudo-likelihood after each epoch.
-        random_state: a whole number makes every fit the same, bit for bit.
-        algorithm: pcd: persistent chains. cd: contrastive divergence as in Hinton's guide (2010), on probabilities.
-        gibbs_steps: of each update (k of CD-k).
-        momentum: of gradient descent.
-        weight_cost: L2 penalty's factor on the weights.
-        shuffle: whether each epoch has an order of its own; scikit-learn takes the examples as they come.
-        dtype: of the arithmetic. input: float32 where X is of that type, else float64, as scikit-learn has it. float32:
-            about twice as fast as float64. bf16-mixed: bfloat16 products, faster where the processor has them.
-        strategy: how workers learn together: a name of `anabranch train --strategy`, or an object such as
-            `Averaging(every=16)`, which gets its update rule from the parameters here.
-        workers: simulated workers of `fit`, all in this process: what MPI would give, bit for bit where they go in
-            step.
-        device: where it learns: cuda: on a GPU; auto: there, if torch sees one. What was learnt is on the CPU.
-        matmul: who multiplies matrices, as `anabranch train --products`.
+        n_components: Number of hidden units.
+        learning_rate: Learning rate of SGD, applied to the mean gradient of a minibatch.
+        batch_size: Minibatch size and number of persistent chains per worker. The minibatch is limited to the size of
+            the smallest shard.
+        n_iter: Number of epochs in `fit`. 0 keeps the initial weights.
+        verbose: Whether `fit` prints the pseudo-likelihood after each epoch.
+        random_state: Seed or `RandomState` for weight initialization, shuffling and sampling. An integer makes fits
+            bitwise reproducible.
+        algorithm: Training algorithm. "pcd" is persistent contrastive divergence. "cd" is contrastive divergence on
+            probabilities, as in Hinton's practical guide (2010).
+        gibbs_steps: Number of Gibbs steps per update, the k of CD-k.
+        momentum: Momentum of SGD.
+        weight_cost: Coefficient of the L2 penalty on the weights.
+        shuffle: Whether to shuffle the examples in each epoch. scikit-learn does not shuffle them.
+        dtype: Precision of training. "input" is float32 if X is float32 and otherwise float64, as in scikit-learn.
+            "float32" is about twice as fast as "float64". "bf16-mixed" uses bfloat16 matmul, which is faster on
+            processors that support it.
+        strategy: Distributed training algorithm: a name that `anabranch train --strategy` accepts, such as "allreduce",
+            or an object such as `Averaging(every=16)`. An object takes its optimizer settings from this estimator.
+        workers: Number of workers in `fit`. By default they are simulated in this process. For synchronous strategies,
+            the result is bitwise identical to that of an MPI run.
+        device: Device to train on: "cpu", "cuda", or "auto" for a GPU if one is available. The fitted weights are
+            always stored on the CPU.
+        matmul: Matrix multiplication backend on the CPU: "auto", "plain", "tiled", "torch", "onednn" or "openblas".
+            None means "auto", which is "plain" for small runs and otherwise the fastest on this machine.
         products: Deprecated name of `matmul`.
-        backend: of `fit`, as of `MLPClassifier`.
+        backend: Communication backend. With "mpi", "torch" or "auto", all launched processes train one model together,
+            and each must call `fit`. With None or "simulated", this process trains alone.
         world: Deprecated name of `backend`.
-        partitioned: likewise.
-        centred: whether `fit` centres all units at their means, which gives a better likelihood.
-        temperatures: of parallel tempering in `fit`, under pcd.
-        bias_start: "data": the visible biases begin at the log-odds of the data's means.
+        partitioned: Whether each process passes its own partition of the data to `fit`, instead of the full dataset. If
+            `backend` is None, this implies `backend="auto"`.
+        centred: Whether `fit` centers all units at their means, which improves the likelihood.
+        temperatures: Number of temperatures for parallel tempering in `fit`. Values above 1 require `algorithm="pcd"`.
+        bias_start: Initialization of the visible biases: "zero", or "data" for the log-odds of the feature means.
 
     Attributes:
-        components_: weights [n_components, n_features].
-        intercept_hidden_: biases of the hidden units [n_components].
-        intercept_visible_: biases of the visible units [n_features].
-        h_samples_: binary hidden states of the persistent chains [batch_size, n_components], the first worker's; no
-            rows under cd.
-        n_features_in_: features seen by `fit`.
-        feature_names_in_: their names, if X has names.
+        components_: Weight matrix of shape [n_components, n_features].
+        intercept_hidden_: Biases of the hidden units, of shape [n_components].
+        intercept_visible_: Biases of the visible units, of shape [n_features].
+        h_samples_: Binary hidden states of the first worker's persistent chains, of shape [batch_size, n_components].
+            The array has no rows with `algorithm="cd"`.
+        n_features_in_: Number of features seen during `fit`.
+        feature_names_in_: Names of the features seen during `fit`. Defined only if X has string column names.
+
+    Example:
+        >>> import numpy as np
+        >>> from anabranch import BernoulliRBM
+        >>> X = np.array([[0, 0, 0], [0, 1, 1], [1, 0, 1], [1, 1, 1]])
+        >>> rbm = BernoulliRBM(n_components=2, random_state=0).fit(X)
+        >>> rbm.transform(X).shape
+        (4, 2)
     """
 
     world: World | None = None
@@ -106,7 +122,7 @@ class BernoulliRBM(ClassNamePrefixFeaturesOutMixin, TransformerMixin, Kept, Base
     centred: bool = False
     temperatures: int = 1
     bias_start: BiasStart = "zero"
-    _velocity: Array | None = None  # of momentum, between two calls of `partial_fit`
+    _velocity: Array | None = None  # Momentum buffer, preserved between calls to `partial_fit`.
     products = "auto"
 
     def __init__(
@@ -162,156 +178,199 @@ class BernoulliRBM(ClassNamePrefixFeaturesOutMixin, TransformerMixin, Kept, Base
 
     @with_default_modes
     def fit(self, X: Matrix, y: object = None) -> Self:  # noqa: ARG002 - for pipelines
-        """Train from the beginning on X [n, n_features], dense or CSR; sparse rows are made dense batch by batch.
+        """Train the RBM from scratch on X.
+
+        Args:
+            X: Training data of shape [n, n_features], dense or CSR. Sparse rows are made dense one batch at a time.
+            y: Ignored. Present for compatibility with pipelines.
+
+        Returns:
+            The estimator itself.
 
         Raises:
-            ValueError: a parameter or X is none that can be used, or the training diverged.
+            ValueError: A parameter or X is invalid, or training diverged.
         """
         with in_its_manner(self, "learning_rate"), workers_of(self) as workers:
             x = self._checked(X, accepted(choice(self, "dtype", Arithmetic)), reset=True)
             workers = workers.on(x, None, partitioned=self.partitioned)
-            learner, epochs = self._learner(x.shape[0], x.dtype, workers), whole(self, "n_iter", 0)
-            chance = check_random_state(workers.seed(self.random_state))
-            rbm = self._initial(chance, x)
+            learner, epochs = self._make_learner(x.shape[0], x.dtype, workers), whole(self, "n_iter", 0)
+            rng = check_random_state(workers.seed(self.random_state))
+            rbm = self._initialize_rbm(rng, x)
             states = learner.silent(rbm)
             if epochs:
                 describe = partial(self._describe_epoch, x) if self.verbose else None
-                rbm, states = learner.fit(rbm, rows_of(x), epochs, draw_seed(chance), describe)
+                rbm, states = learner.fit(rbm, rows_of(x), epochs, draw_seed(rng), describe)
             workers.share([states])
         return self._take(rbm, states, None)
 
     @with_default_modes
     def partial_fit(self, X: Matrix, y: object = None) -> Self:  # noqa: ARG002
-        """Go on with one step, of one worker: all of X is one minibatch.
+        """Perform one update on a single worker, with all of X as the minibatch.
+
+        Args:
+            X: Minibatch of shape [n, n_features], dense or CSR.
+            y: Ignored. Present for compatibility with pipelines.
+
+        Returns:
+            The estimator itself.
 
         Raises:
-            ValueError: as `fit`.
+            ValueError: A parameter or X is invalid, or training diverged.
         """
         first = not hasattr(self, "components_")
         with in_its_manner(self, "learning_rate"), using_device(self.device):
-            kinds = accepted(choice(self, "dtype", Arithmetic)) if first else [self.components_.dtype]
-            x = self._checked(X, kinds, reset=first)
+            dtypes = accepted(choice(self, "dtype", Arithmetic)) if first else [self.components_.dtype]
+            x = self._checked(X, dtypes, reset=first)
             if self.partitioned or get_parameter(self, "world") not in (None, *IN_ONE_PROCESS):
-                raise UsageError("partial_fit is one step of one worker: leave world and partitioned out, or use fit.")
+                raise UsageError("partial_fit runs on a single worker. Remove backend and partitioned, or use fit.")
             if self.centred or self.temperatures != 1:
                 raise UsageError(
-                    "partial_fit keeps no offsets and no hot chains: leave out centred and temperatures, or use fit."
+                    "partial_fit does not support centering or parallel tempering. Remove centred and temperatures, or "
+                    "use fit."
                 )
-            learner, chance = self._learner(x.shape[0], x.dtype, Workers.alone()), self._stream()
-            rbm = self._initial(chance, x) if first else self._machine(x.dtype)
+            learner, rng = self._make_learner(x.shape[0], x.dtype, Workers.alone()), self._get_rng()
+            rbm = self._initialize_rbm(rng, x) if first else self._build_rbm(x.dtype)
             states = learner.silent(rbm) if first else as_tensor(self.h_samples_)
-            if bool(len(states)) != bool(learner.chains):  # the algorithm is another one than before
+            if bool(len(states)) != bool(learner.chains):  # `algorithm` has changed since the last call.
                 states = learner.silent(rbm)
             velocity = None if first or self._velocity is None else as_tensor(self._velocity)
             (batch,) = rows_of(x).chunks(x.shape[0], rbm.weight.dtype)
             learner = replace(learner, chains=len(states))
-            states, velocity = learner.step(rbm, batch, states, velocity, draw_seed(chance))
+            states, velocity = learner.step(rbm, batch, states, velocity, draw_seed(rng))
         return self._take(rbm, states, velocity)
 
     @with_default_modes
     def transform(self, X: Matrix) -> Array:
-        """The hidden units' probabilities, P(h = 1 | v = X): [n, n_features] to [n, n_components]."""
-        x = self._given(X)
-        return _pass(self._machine(x.dtype), x)
+        """Return the hidden activation probabilities P(h = 1 | v) for the rows of X, of shape [n, n_components]."""
+        x = self._validate_for_inference(X)
+        return _apply_in_chunks(self._build_rbm(x.dtype), x)
 
     @with_default_modes
     def gibbs(self, v: Matrix) -> Array:
-        """Visible states, bool, after one Gibbs step from `v` [n, n_features] or [n_features].
+        """Perform one Gibbs step from the visible states `v`, and return the new visible states as booleans.
 
-        Random numbers are drawn as scikit-learn draws them, from one stream for all calls.
+        `v` has shape [n, n_features] or [n_features]. As in scikit-learn, all calls draw from one random stream.
         """
-        one = np.ndim(v) == 1
-        x = self._given(np.reshape(v, (1, -1)) if one else v)
-        rbm, chance = self._machine(x.dtype), self._stream()
-        h = _draw(_pass(rbm, x), chance).astype(x.dtype)
-        states = _draw(_pass(rbm.visible_mean, h), chance)
-        return states[0] if one else states
+        is_vector = np.ndim(v) == 1
+        x = self._validate_for_inference(np.reshape(v, (1, -1)) if is_vector else v)
+        rbm, rng = self._build_rbm(x.dtype), self._get_rng()
+        h = _sample_bernoulli(_apply_in_chunks(rbm, x), rng).astype(x.dtype)
+        states = _sample_bernoulli(_apply_in_chunks(rbm.visible_mean, h), rng)
+        return states[0] if is_vector else states
 
     @with_default_modes
     def free_energy(self, X: Matrix) -> Array:
-        """F(v) = -log Σ_h exp(-E(v, h)) of each row: [n, n_features] to [n]."""
-        x = self._given(X)
-        return _pass(self._machine(x.dtype).free_energy, x)
+        """Return the free energy F(v) = -log Σ_h exp(-E(v, h)) of each row of X, of shape [n]."""
+        x = self._validate_for_inference(X)
+        return _apply_in_chunks(self._build_rbm(x.dtype).free_energy, x)
 
     @with_default_modes
     def score_samples(self, X: Matrix, log_partition: LogPartition | None = None) -> Array:
-        """Pseudo-likelihood of each row of X [n, n_features], which should be binary: [n], in nats.
+        """Return the pseudo-likelihood of each row of X in nats, of shape [n].
 
-        As in scikit-learn one random unit of each row is flipped, the same ones for the same `random_state`.
-        Given the machine's `log_partition`, it is the log-likelihood itself.
+        As in scikit-learn, one random feature of each row is flipped. The same `random_state` flips the same features.
+
+        Args:
+            X: Binary data of shape [n, n_features].
+            log_partition: Result of the `log_partition` method. If it is passed, the log-likelihood is returned instead
+                of the pseudo-likelihood.
         """
-        x = self._given(X)
-        rbm = self._machine(x.dtype)
-        return scores(DBN.of([rbm]), rows_of(x), log_partition).numpy() if log_partition else self._scores(rbm, x)
+        x = self._validate_for_inference(X)
+        rbm = self._build_rbm(x.dtype)
+        return (
+            scores(DBN.of([rbm]), rows_of(x), log_partition).numpy()
+            if log_partition
+            else self._compute_pseudo_likelihood(rbm, x)
+        )
 
     def score(self, X: Matrix, y: object = None) -> float:  # noqa: ARG002
-        """The mean log-likelihood of the rows, in nats: what a search maximises."""
+        """Return the mean log-likelihood of the rows of X in nats. Hyperparameter searches maximize this score."""
         return float(self.score_samples(X, self.log_partition(X)).mean())
 
     @with_default_modes
     def log_partition(self, X: Matrix = None, *, runs: int = RUNS, steps: int = STEPS) -> LogPartition:
-        """Log Z, as `anabranch.log_partition` finds it, with typical rows X if there are some."""
-        rows = None if X is None else rows_of(self._given(X))
+        """Compute or estimate the log partition function log Z, with the method of `anabranch.log_partition`.
+
+        Args:
+            X: Optional typical examples of shape [n, n_features], which guide the estimate.
+            runs: Number of annealed importance sampling runs.
+            steps: Number of annealing steps per run.
+        """
+        rows = None if X is None else rows_of(self._validate_for_inference(X))
         with self._sampling(runs) as gibbs:
             return top_partition(DBN.of([gibbs.rbm]), rows, runs=runs, steps=steps, seed=seed_of(self.random_state))
 
     @with_default_modes
     def impute(self, X: Matrix, *, steps: int = 500) -> Array:
-        """X with each NaN replaced by its probability given the rest of its row, by so many Gibbs steps."""
+        """Return a copy of X in which each NaN is replaced by its probability given the rest of its row.
+
+        The probabilities are estimated with `steps` Gibbs steps.
+        """
         with self._sampling(len(X)) as gibbs:
             x = validate_data(self, X, ensure_all_finite="allow-nan", dtype=self.components_.dtype, reset=False)
             return torch.cat([imputed(gibbs, part, steps) for part in torch.split(as_tensor(x), CHUNK)]).numpy()
 
     @with_default_modes
     def sample(self, n_samples: int = 1, *, steps: int = 1000, temperatures: int = 10) -> Array:
-        """Independent visible states [n_samples, n_features], bool, by parallel tempering."""
+        """Draw independent samples by parallel tempering, as a boolean array of shape [n_samples, n_features].
+
+        Args:
+            n_samples: Number of samples.
+            steps: Number of Gibbs steps per chain.
+            temperatures: Number of temperatures per sample.
+        """
         with self._sampling(n_samples * temperatures) as gibbs:
             return gibbs.visible(tempered_states(gibbs, n_samples, temperatures, range(steps))).bool().numpy()
 
     @contextmanager
     def _sampling(self, chains: int) -> Iterator[Gibbs]:
         check_is_fitted(self, "components_")
-        rbm = self._machine(self.components_.dtype)
+        rbm = self._build_rbm(self.components_.dtype)
         with in_its_manner(self), using_threads(Workers.alone().threads(rbm, chains)):
             yield Gibbs(rbm, seed_of(self.random_state))
 
     @classmethod
     def _of(cls, rbm: RBM, learning_rate: float) -> Self:
-        """A fitted estimator with the weights of `rbm`, which are shared, and chains that are silent."""
+        """Return a fitted estimator that shares the weights of `rbm`, with all chain states set to zero."""
         estimator = cls(rbm.hidden, learning_rate=learning_rate)
         estimator.n_features_in_ = rbm.visible
         states = torch.zeros(estimator.batch_size, rbm.hidden, dtype=rbm.weight.dtype)
         return estimator._take(rbm, states, None)
 
-    def _scores(self, rbm: RBM, x: Any) -> Array:
+    def _compute_pseudo_likelihood(self, rbm: RBM, x: Any) -> Array:
         units = torch.from_numpy(check_random_state(self.random_state).randint(0, x.shape[1], x.shape[0]))
         parts = zip(rows_of(x).chunks(CHUNK, rbm.weight.dtype), torch.split(units, CHUNK), strict=True)
         return torch.cat([rbm.pseudo_likelihood_at(batch.x, unit) for batch, unit in parts]).numpy()
 
     def _describe_epoch(self, x: Any, rbm: RBM, epoch: Epoch, seconds: float) -> str:
-        score = float(self._scores(RBM.of(*(p.cpu() for p in rbm.parameters())), x).mean())
+        score = float(self._compute_pseudo_likelihood(RBM.of(*(p.cpu() for p in rbm.parameters())), x).mean())
         name = type(self).__name__
         return f"[{name}] Iteration {epoch.number}, pseudo-likelihood = {score:.2f}, time = {seconds:.2f}s"
 
-    def _learner(self, examples: int, dtype: np.dtype[Any], workers: Workers) -> Learner:
+    def _make_learner(self, examples: int, dtype: np.dtype[Any], workers: Workers) -> Learner:
         name, batch = strategy_name(self.strategy), whole(self, "batch_size", 1)
         rule = Rule("sgd", real(self, "learning_rate", positive=True), real(self, "momentum", below=1))
-        named = strategy(name, rule, Options())
-        if isinstance(named, SampledAveraging):
-            raise UsageError(f"{name} goes down a loss, and contrastive divergence has none: use another strategy.")
-        arithmetic = TrainingOptions(dtype=precision(self.dtype, dtype), device=choice(self, "device", Device))
-        config = Config(training=arithmetic).changed(products=str(get_parameter(self, "products")))
+        configured = strategy(name, rule, Options())
+        if isinstance(configured, SampledAveraging):
+            raise UsageError(
+                f"Strategy {name} needs a loss to minimize, but contrastive divergence has none. Use another strategy."
+            )
+        options = TrainingOptions(dtype=precision(self.dtype, dtype), device=choice(self, "device", Device))
+        config = Config(training=options).changed(products=str(get_parameter(self, "products")))
         with printing_status(print if self.verbose else None):
             config = with_device(config)
         centred, temperatures = bool(self.centred), whole(self, "temperatures", 1)
         if (temperatures > 1 and self.algorithm == "cd") or (
             (centred or temperatures > 1) and self.dtype == "bf16-mixed"
         ):
-            raise UsageError("temperatures need algorithm='pcd'; they and centred need another dtype than bf16-mixed.")
+            raise UsageError(
+                "temperatures above 1 requires algorithm='pcd', and neither temperatures nor centred can be combined "
+                "with dtype='bf16-mixed'. Change or remove the conflicting parameter."
+            )
         return Learner(
             centred=centred,
             temperatures=temperatures,
-            strategy=workers.check(chosen(self.strategy, named)),
+            strategy=workers.check(chosen(self.strategy, configured)),
             capabilities=config.capabilities(name),
             rule=rule,
             workers=workers,
@@ -322,11 +381,13 @@ class BernoulliRBM(ClassNamePrefixFeaturesOutMixin, TransformerMixin, Kept, Base
             numerics=config.training.numerics,
         )
 
-    def _initial(self, chance: np.random.RandomState, x: Any) -> RBM:
-        """With weights as scikit-learn draws them."""
+    def _initialize_rbm(self, rng: np.random.RandomState, x: Any) -> RBM:
+        """Return an untrained RBM whose weights are drawn as in scikit-learn."""
         hidden, visible = whole(self, "n_components", 1), x.shape[1]
-        weights = chance.normal(0, INITIAL_STD, (hidden, visible)).astype(x.dtype)
-        rbm = RBM.of(torch.from_numpy(weights), *(torch.zeros(n, dtype=_torch(x.dtype)) for n in (visible, hidden)))
+        weights = rng.normal(0, INITIAL_STD, (hidden, visible)).astype(x.dtype)
+        rbm = RBM.of(
+            torch.from_numpy(weights), *(torch.zeros(n, dtype=_to_torch_dtype(x.dtype)) for n in (visible, hidden))
+        )
         if choice(self, "bias_start", BiasStart) == "data":
             start_at(rbm, as_tensor(np.asarray(x.mean(0), x.dtype).ravel()), centred=bool(self.centred))
         return rbm
@@ -337,24 +398,24 @@ class BernoulliRBM(ClassNamePrefixFeaturesOutMixin, TransformerMixin, Kept, Base
         self._velocity = None if velocity is None else velocity.numpy()
         return self
 
-    def _machine(self, dtype: np.dtype[Any]) -> RBM:
-        """The model that the attributes describe."""
-        kept = (self.components_, self.intercept_visible_, self.intercept_hidden_)
-        return RBM.of(*(as_tensor(np.asarray(array, dtype)) for array in kept))
+    def _build_rbm(self, dtype: np.dtype[Any]) -> RBM:
+        """Build an `RBM` module from the fitted attributes."""
+        arrays = (self.components_, self.intercept_visible_, self.intercept_hidden_)
+        return RBM.of(*(as_tensor(np.asarray(array, dtype)) for array in arrays))
 
-    def _given(self, X: Matrix) -> Any:
-        """X, checked, in its own type or that of the weights, whichever is wider."""
+    def _validate_for_inference(self, X: Matrix) -> Any:
+        """Validate X for inference, and convert it to the wider of its dtype and the dtype of the weights."""
         check_is_fitted(self, "components_")
         x = self._checked(X, [np.float64, np.float32], reset=False)
         return x.astype(np.result_type(x.dtype, self.components_.dtype), copy=False)
 
-    def _checked(self, X: Matrix, kinds: list[Any], *, reset: bool) -> Any:
-        x = validate_data(self, X, accept_sparse="csr", dtype=kinds, reset=reset)
+    def _checked(self, X: Matrix, dtypes: list[Any], *, reset: bool) -> Any:
+        x = validate_data(self, X, accept_sparse="csr", dtype=dtypes, reset=reset)
         if reset:
             tell_range(x, binary=True)
         return x
 
-    def _stream(self) -> np.random.RandomState:
+    def _get_rng(self) -> np.random.RandomState:
         if not hasattr(self, "random_state_"):
             self.random_state_: np.random.RandomState = check_random_state(self.random_state)
         return self.random_state_
@@ -371,14 +432,14 @@ class BernoulliRBM(ClassNamePrefixFeaturesOutMixin, TransformerMixin, Kept, Base
 
 
 @torch.no_grad()
-def _pass(function: Callable[[Tensor], Tensor], x: Any) -> Array:
-    """`function` of all rows of x, some at a time."""
-    return torch.cat([function(batch.x) for batch in rows_of(x).chunks(CHUNK, _torch(x.dtype))]).numpy()
+def _apply_in_chunks(function: Callable[[Tensor], Tensor], x: Any) -> Array:
+    """Apply `function` to the rows of `x` in chunks, and concatenate the results."""
+    return torch.cat([function(batch.x) for batch in rows_of(x).chunks(CHUNK, _to_torch_dtype(x.dtype))]).numpy()
 
 
-def _draw(probability: Array, chance: np.random.RandomState) -> Array:
-    return chance.uniform(size=probability.shape) < probability
+def _sample_bernoulli(probability: Array, rng: np.random.RandomState) -> Array:
+    return rng.uniform(size=probability.shape) < probability
 
 
-def _torch(dtype: np.dtype[Any]) -> torch.dtype:
+def _to_torch_dtype(dtype: np.dtype[Any]) -> torch.dtype:
     return torch.float32 if dtype == np.float32 else torch.float64

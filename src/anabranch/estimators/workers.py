@@ -34,14 +34,14 @@ R = TypeVar("R")
 
 @dataclass(frozen=True)
 class Workers:
-    """Those of one fit.
+    """The workers of one call to `fit`, and the collective operations between their processes.
 
     Attributes:
-        count: how many.
-        shuffle: whether every epoch has an order of its own; else it is that of the data.
-        cores: for this process.
-        comm: of the processes that carry them, if there are such.
-        sizes: examples of each, where each has brought its own.
+        count: Number of workers.
+        shuffle: Whether the examples are shuffled in each epoch.
+        cores: Number of CPU cores available to this process.
+        comm: Communicator of the processes that run the workers, or None if all workers are in this process.
+        sizes: Number of examples on each worker if the data is partitioned, and otherwise empty.
     """
 
     count: int
@@ -52,7 +52,7 @@ class Workers:
 
     @classmethod
     def alone(cls) -> "Workers":
-        """This process by itself."""
+        """Return a single worker that runs in this process."""
         return cls(1, shuffle=False, cores=own_cores(None))
 
     @property
@@ -62,52 +62,56 @@ class Workers:
 
     @property
     def first(self) -> int:
-        """The first worker of this process."""
+        """The rank of the first worker in this process."""
         return self.local_ranks.start
 
     @property
     def carried(self) -> bool:
-        """Whether they are more than their processes."""
+        """Whether there are more workers than processes, so that a process runs several workers."""
         return self.comm is not None and self.count > self.comm.size
 
-    def examples(self, here: int) -> int:
-        """How many all train on, where this process has so many."""
-        return sum(self.sizes) or here
+    def examples(self, local_count: int) -> int:
+        """Return the total number of training examples, given that this process holds `local_count` of them."""
+        return sum(self.sizes) or local_count
 
     def everyones(self, value: R) -> list[R]:
-        """Each process's `value`, as JSON carries it. Collective."""
+        """Gather the JSON-serializable `value` from every process, in rank order. All processes must call this."""
         return gather_all(self.comm, value) if self.comm else [value]
 
     def share(self, tensors: Iterable[Tensor]) -> None:
-        """Give all processes the first one's. Collective."""
+        """Broadcast `tensors` in place from rank 0. All processes must call this."""
         if self.comm:
             share_tensors(self.comm, tensors)
 
     def seed(self, random_state: RandomState) -> RandomState:
-        """`random_state`; or a seed that the first process draws from its own, where there are several. Collective."""
+        """Return a seed drawn on rank 0, or `random_state` if there is no group. All processes must call this."""
         return self.everyones(seed_of(random_state))[0] if self.comm else random_state
 
     def on(self, x: Any, labels: Tensor | None, *, partitioned: bool) -> "Workers":
-        """These workers, about to train on x [n, features]. Collective."""
+        """Check that the data is consistent across processes, and return the workers with any partition sizes set.
+
+        All processes must call this.
+        """
         if self.comm is None:
             return self
         if len(set(self.everyones(f"{x.shape[1]} {x.dtype}"))) > 1:
-            raise DataError("X differs between the ranks in its features or its dtype: make them alike.")
+            raise DataError("X must have the same number of features and the same dtype on all ranks.")
         if partitioned:
             check_uncarried(self.count, self.comm)
             return replace(self, sizes=partition_sizes(self.comm, x.shape[0]))
-        some = rows_of(x, labels).take(
+        sample = rows_of(x, labels).take(
             torch.linspace(0, x.shape[0] - 1, ROWS, dtype=torch.float64).long(), torch.float64
         )
-        own = replace(sketch(rows := Examples(some.x, some.y), rows, 0), examples=x.shape[0])
-        if difference := Sketch.from_json(self.everyones(own.as_json())[0]).difference(own):
+        fingerprint = replace(sketch(rows := Examples(sample.x, sample.y), rows, 0), examples=x.shape[0])
+        if difference := Sketch.from_json(self.everyones(fingerprint.as_json())[0]).difference(fingerprint):
             raise DataError(
-                f"X and y are not rank 0's ({difference}): give all ranks the same, or say partitioned=True."
+                f"X and y differ from the data on rank 0 ({difference}). Pass the same data on all ranks, or set "
+                "partitioned=True."
             )
         return self
 
     def check(self, strategy: Strategy) -> Strategy:
-        """`strategy`, if these workers can follow it."""
+        """Return `strategy`, or raise if these workers cannot run it."""
         if self.sizes:
             check_partitioned(strategy)
         if (
@@ -115,50 +119,58 @@ class Workers:
             and capabilities_of(strategy).asynchronous
             and (self.carried or Feature.WINDOW not in self.comm.provides)
         ):
-            raise UsageError("here this strategy needs a rank that serves: use anabranch.fit, or strategy='averaging'.")
+            raise UsageError(
+                "This asynchronous strategy needs a dedicated parameter server on this backend, which estimators do "
+                "not support. Use anabranch.fit, or strategy='averaging'."
+            )
         return strategy
 
     def shard(self, rows: Rows, comm: Communicator, batch: int, seed: int, dtype: torch.dtype) -> Shard:
-        """A worker's part of `rows`."""
+        """Return the shard of `rows` that the worker with rank `comm.rank` trains on."""
         if self.sizes:
             return replace(Shard.own(rows, comm, self.sizes, batch, seed, dtype), ordered=not self.shuffle)
         shard = Shard.of(rows, comm, batch, seed, dtype)
         return shard if self.shuffle else replace(shard, members=shard.members.sort().values, ordered=True)
 
     def threads(self, model: nn.Module, batch: int) -> int:
-        """As `anabranch.fit` chooses them, but no more than the program has given torch."""
+        """Return the number of threads that suits the model and batch size, at most `torch.get_num_threads()`."""
         parameters = sum(p.numel() for p in model.parameters())
         return min(useful_threads(parameters, batch, self.cores), torch.get_num_threads())
 
 
 @contextmanager
 def workers_of(estimator: Any) -> Iterator[Workers]:
-    """Those that its parameters ask for. Collective where they are processes, all of which fail if one does.
+    """Set up the workers that the estimator's parameters request, and yield them.
 
-    Without a `world` it joins nobody: ranks often fit an estimator each, or one fits it while the others wait.
+    In a process group, all processes must enter this context, and all fail if one does. Without a `backend` or
+    `partitioned`, no group is joined, because ranks often fit separate estimators, or one rank fits while the others
+    wait.
     """
     count, shuffle = whole(estimator, "workers", 1), bool(estimator.shuffle)
     backend = get_parameter(estimator, "world")
     world: World = backend or ("auto" if estimator.partitioned else "simulated")
     check_started(world, count)
-    around = group_ranks() or torch_ranks() or started_ranks()
-    if around > 1 and not (backend or estimator.partitioned or in_pool()):
+    processes = group_ranks() or torch_ranks() or started_ranks()
+    if processes > 1 and not (backend or estimator.partitioned or in_pool()):
         notice(
-            f"this process is one of {around}, and trains its {type(estimator).__name__} alone: say world='auto' to "
-            "train one together, or world='simulated' if that is meant."
+            f"This process is one of {processes}, but trains its {type(estimator).__name__} alone. Set "
+            "backend='auto' to train one model together, or backend='simulated' to silence this warning."
         )
     with using_device(estimator.device), on_its_own(joins_nobody(world)):
-        decided = with_world(Config(parallel=ParallelOptions(world=world, workers=count))).parallel
-        with joined(decided.world) if decided.world in PROCESSES else nullcontext() as comm:
-            workers = Workers(decided.workers, shuffle, own_cores(comm), comm)
+        parallel = with_world(Config(parallel=ParallelOptions(world=world, workers=count))).parallel
+        with joined(parallel.world) if parallel.world in PROCESSES else nullcontext() as comm:
+            workers = Workers(parallel.workers, shuffle, own_cores(comm), comm)
             if comm:
-                _check_same(estimator, workers)
+                _check_same_parameters(estimator, workers)
             yield workers
 
 
-def _check_same(estimator: Any, workers: Workers) -> None:
-    mine = {name: re.sub(r" at 0x\w+", "", repr(value)) for name, value in estimator.get_params().items()}
-    first = workers.everyones(mine)[0]
-    for name in sorted(mine.keys() - {"verbose", "device"}):
-        if mine[name] != first.get(name):
-            raise UsageError(f"{name} is {mine[name]}, but {first.get(name)} on rank 0: give all ranks the same.")
+def _check_same_parameters(estimator: Any, workers: Workers) -> None:
+    local = {name: re.sub(r" at 0x\w+", "", repr(value)) for name, value in estimator.get_params().items()}
+    on_rank_zero = workers.everyones(local)[0]
+    for name in sorted(local.keys() - {"verbose", "device"}):
+        if local[name] != on_rank_zero.get(name):
+            raise UsageError(
+                f"Parameter {name} is {local[name]} on this rank, but {on_rank_zero.get(name)} on rank 0. Use the same "
+                "parameters on all ranks."
+            )

@@ -61,30 +61,30 @@ class EpochPrinter(Callback):
 
 
 class EstimatorWorkload(ABC):
-    """A `Workload` on data in memory, in which every rank is a worker and nothing is written.
+    """A `Workload` on in-memory data, in which every rank is a worker and no files are written.
 
-    All processes must create it together, because they agree on how to multiply matrices.
+    All processes must create it together, because they agree on the matmul backend.
 
     Args:
         workers: The workers that train.
-        numerics: The arithmetic and the device.
-        outline: A model of the right size, from which the threads and the matrix products are chosen.
+        numerics: The precision, matmul backend and device.
+        model: A model of the right size, used to choose the number of threads and the matmul backend.
         rows: This process's training examples.
         batch: The batch size of one worker.
-        seed: The seed of the examples' order.
+        seed: The seed for shuffling the examples.
 
     Attributes:
-        memories: The task states of this process's ranks, by rank, if they are kept.
+        memories: In-memory checkpoints of this process's ranks, by rank. Only `partial_fit` uses them.
     """
 
     def __init__(
-        self, workers: Workers, numerics: Numerics, outline: nn.Module, rows: Rows, batch: int, seed: int
+        self, workers: Workers, numerics: Numerics, model: nn.Module, rows: Rows, batch: int, seed: int
     ) -> None:
-        products = with_products(numerics, outline, workers.examples(len(rows)), batch).products
+        products = with_products(numerics, model, workers.examples(len(rows)), batch).products
         if workers.comm and numerics.products == "auto":
             products = share_products(workers.comm, products)
         self.workers, self.numerics = workers, replace(numerics, products=products)
-        self.ranks, self.threads = workers.count, 1 if workers.carried else workers.threads(outline, batch)
+        self.ranks, self.threads = workers.count, 1 if workers.carried else workers.threads(model, batch)
         self.memories: dict[int, MemoryCheckpoints] = {}
         self._rows, self._seed = placed(rows, numerics.device), seed
 
@@ -112,9 +112,9 @@ class NetworkPlan:
     """The model and the phases of a classifier or regressor.
 
     Attributes:
-        make_model: Returns the model with which a rank begins.
-        training: As in `RankPhases`.
-        finetuning: As in `RankPhases`.
+        make_model: Returns the initial model of a rank.
+        training: The first phase, supervised training or pretraining. None if it is skipped.
+        finetuning: The fine-tuning phase of a DBN, or None.
         make_classifier: Turns a DBN into the network that is fine-tuned. None if the model is that network already.
     """
 
@@ -141,8 +141,8 @@ class NetworkWorkload(EstimatorWorkload):
         supervised, numerics = plan.finetuning or plan.training, config.training.numerics
         assert supervised is not None
         with torch.device("meta"):
-            outline = build_network(config.model, 0, numerics)
-        super().__init__(workers, numerics, outline, rows, supervised.batch, config.training.seed)
+            meta_model = build_network(config.model, 0, numerics)
+        super().__init__(workers, numerics, meta_model, rows, supervised.batch, config.training.seed)
         self.plan, self.early_stopping = plan, early_stopping
 
     def _make_phases(self, comm: Communicator, journal: RunJournal) -> RankPhases:
@@ -179,8 +179,8 @@ class _NetworkPhases(RankPhases):
         shard = workload.make_shard(comm, phase.batch, workload.numerics.weights)
         measure = None
         if stopping:
-            share = (0, 1) if workload.workers.sizes else (comm.rank, comm.size)
-            measure = partial(stopping.held_out.errors, network, *share)
+            shard_position = (0, 1) if workload.workers.sizes else (comm.rank, comm.size)
+            measure = partial(stopping.held_out.errors, network, *shard_position)
             score = self._score(stopping.held_out) if stopping.warm and self._is_first else -inf
             if comm.rank == 0:
                 stopping.best.track(network, score)
@@ -194,5 +194,5 @@ class _NetworkPhases(RankPhases):
     def _score(self, held_out: HeldOut) -> float:
         """Return the validation score of the current weights. Collective if the data are partitioned."""
         workers, local = self._workload.workers, held_out.errors(self._model)
-        wrong, examples = np.sum(workers.everyones(local), 0).tolist() if workers.sizes else local
-        return float(1 - wrong / examples)
+        total_error, examples = np.sum(workers.everyones(local), 0).tolist() if workers.sizes else local
+        return float(1 - total_error / examples)

@@ -1,6 +1,6 @@
-"""Strategies on equal terms: tuned with one budget, ranked beyond the noise.
+"""Fair comparison of distributed training strategies.
 
-Each contender has the same network and data, the same initial weights and order of the data for the same seed, the same
-evaluator and the same budget of learning rates, tried on a validation part; then each trains with several seeds. The
-ranking says which differences are beyond the noise.
+Every candidate strategy gets the same network, data and evaluation, and for each seed the same initial weights and data
+order. Each tunes its learning rate on a validation set with the same budget, and then trains with several seeds. The
+ranking reports which differences are statistically significant.
 """

@@ -1,4 +1,4 @@
-"""How the error of one run fell, over its time and over its epochs; read from the outcome of its cell."""
+"""Learning curves: the error of one run over time and over epochs, extracted from the run's outcome."""
 
 from dataclasses import dataclass, replace
 from typing import Any
@@ -9,13 +9,13 @@ from anabranch.training.measure import ERROR, LIKELIHOOD, Measure
 
 @dataclass(frozen=True)
 class Estimate:
-    """What there is to know of a run's likelihoods.
+    """Metadata about the log-likelihood estimates of one run. The field names are keys in `comparison.json`.
 
     Attributes:
-        after_epochs: of the top layer, from 1, for each on its curve.
-        quotable: the last one has passed its checks.
-        bound: they are lower bounds.
-        says: how the last one was found, in sentences.
+        after_epochs: Epoch of the top layer, counted from 1, for each point of the learning curve.
+        quotable: Whether the final estimate passed its reliability checks.
+        bound: Whether the estimates are lower bounds.
+        says: Description of how the final estimate was computed.
     """
 
     after_epochs: tuple[int, ...]
@@ -26,22 +26,22 @@ class Estimate:
 
 @dataclass(frozen=True)
 class LearningCurve:
-    """What one run of a contender came to.
+    """The learning curve, final error and cost of one training run.
 
     Attributes:
-        seconds: at the end of each measured epoch, from the start of the run; virtual in the simulated world.
-        errors: the held-out error then: a fraction, or the negative log-likelihood.
-        epochs: of all tasks.
-        whole: seconds of the whole run.
-        final: the error of what it ends in.
-        bytes_per_worker: sent; None where it was not counted.
-        waiting: part of the time in which a worker neither computed nor communicated; None where it was not measured.
-        staleness: versions that a push came late, on average; None where there were none.
-        diverged: it ended so; its error is the measure's worst, and it has no time.
-        remark: a sentence, where it has learnt nothing.
-        examples: that the errors are measured on; None where that is not known.
-        others: part of the cores' time that other programs had meanwhile, where the seconds are the clock's.
-        estimate: where likelihoods are compared.
+        seconds: Time from the start of the run to the end of each evaluated epoch. Simulated runs use virtual time.
+        errors: Held-out error after each evaluated epoch: an error rate, or the negative log-likelihood.
+        epochs: Total number of epochs in all training phases.
+        total_seconds: Duration of the run.
+        final: Error of the final model.
+        bytes_per_worker: Bytes sent per worker, or None if they were not counted.
+        waiting: Fraction of the time in which a worker neither computed nor communicated, or None if not measured.
+        staleness: Mean staleness of the pushed updates, or None if there were no pushes.
+        diverged: Whether training diverged. If so, the run has the metric's worst error and no times.
+        remark: Warning that the run learned nothing, or an empty string.
+        examples: Number of examples on which the errors were measured, or None if unknown.
+        others: Fraction of the CPU time that other programs used, for runs timed by the wall clock.
+        estimate: Metadata about the log-likelihood estimates, or None if error rates are compared.
     """
 
     seconds: tuple[float, ...]
@@ -60,36 +60,39 @@ class LearningCurve:
 
     @property
     def in_doubt(self) -> bool:
-        """Whether what it ends in may not be quoted."""
+        """Whether the final log-likelihood estimate failed its reliability checks."""
         return self.estimate is not None and not self.estimate.quotable
 
     def seconds_to(self, target: float) -> float | None:
-        """Until the error first was `target` or less; None: never."""
-        return next((at for at, error in self._points if error <= target), None)
+        """Return the time in seconds at which the error first fell to `target` or below, or None if it never did."""
+        return next((seconds for seconds, error in self._points if error <= target), None)
 
     def epoch_before(self, target: float) -> float:
-        """Seconds from the measurement before to the first with an error of `target` or less; 0 where none had it."""
-        before = 0.0
-        for at, error in self._points:
+        """Return the seconds between the first evaluation at `target` and the previous one, or 0 if it was missed."""
+        previous = 0.0
+        for seconds, error in self._points:
             if error <= target:
-                return at - before
-            before = at
+                return seconds - previous
+            previous = seconds
         return 0.0
 
     def error_at(self, seconds: float) -> float | None:
-        """Of the last epoch that had ended by then; None: none had."""
-        return next((error for at, error in reversed(self._points) if at <= seconds), None)
+        """Return the error of the last epoch that finished within `seconds`, or None if no epoch did."""
+        return next((error for elapsed, error in reversed(self._points) if elapsed <= seconds), None)
 
     @property
     def _points(self) -> list[tuple[float, float]]:
-        """The last one is what the run ends in: workers at their own pace have more to apply after their last epoch."""
+        """The (seconds, error) points of the curve.
+
+        The last point is the final model, because asynchronous workers still apply updates after their last epoch.
+        """
         if self.diverged:
             return []
         return [*zip(self.seconds[:-1], self.errors[:-1], strict=True), (self.whole, self.final)]
 
 
 def learning_curve(outcome: Outcome, measure: Measure = ERROR) -> LearningCurve:
-    """The run that `outcome` tells of. A likelihood that is no number counts as divergence."""
+    """Extract the learning curve from a run's `outcome`. A missing log-likelihood counts as divergence."""
     if outcome.diverged or (measure is LIKELIHOOD and not outcome.likelihood):
         return LearningCurve((), (), 0, 0.0, measure.worst, diverged=True)
     (lines,) = outcome.epochs.values()
@@ -97,7 +100,8 @@ def learning_curve(outcome: Outcome, measure: Measure = ERROR) -> LearningCurve:
     end, estimate = outcome.rows[0] if outcome.rows else outcome.summary, None
     if measure is LIKELIHOOD:
         end = outcome.likelihood
-        measured = [line for line in measured if line["task"] == lines[-1]["task"]]  # the others are of fewer layers
+        # Earlier tasks evaluate models with fewer layers, whose likelihoods are not comparable.
+        measured = [line for line in measured if line["task"] == lines[-1]["task"]]
         estimate = Estimate(tuple(line["epoch"] + 1 for line in measured), end["quotable"], end["bound"], end["says"])
     errors, final = (
         tuple(measure.sign * line[measure.recorded] for line in measured),
@@ -106,10 +110,14 @@ def learning_curve(outcome: Outcome, measure: Measure = ERROR) -> LearningCurve:
     untimed = LearningCurve(
         (), errors, len(lines), 0.0, final, examples=outcome.test_examples, others=outcome.others, estimate=estimate
     )
-    return _simulated(untimed, outcome.rows[0], measured) if outcome.rows else _real(untimed, outcome.summary, measured)
+    return (
+        _add_simulated_times(untimed, outcome.rows[0], measured)
+        if outcome.rows
+        else _add_wall_clock_times(untimed, outcome.summary, measured)
+    )
 
 
-def _simulated(untimed: LearningCurve, row: dict[str, Any], lines: list[dict[str, Any]]) -> LearningCurve:
+def _add_simulated_times(untimed: LearningCurve, row: dict[str, Any], lines: list[dict[str, Any]]) -> LearningCurve:
     return replace(
         untimed,
         seconds=tuple(line["virtual_clock"] for line in lines),
@@ -121,13 +129,15 @@ def _simulated(untimed: LearningCurve, row: dict[str, Any], lines: list[dict[str
     )
 
 
-def _real(untimed: LearningCurve, summary: dict[str, Any], lines: list[dict[str, Any]]) -> LearningCurve:
-    before = _starts(summary)
+def _add_wall_clock_times(
+    untimed: LearningCurve, summary: dict[str, Any], lines: list[dict[str, Any]]
+) -> LearningCurve:
+    starts = _get_task_starts(summary)
     traffic = [task["traffic"] for task in summary["tasks"] if task.get("traffic")]
     last = traffic[-1] if traffic else {}
     return replace(
         untimed,
-        seconds=tuple(before[line["task"]] + line["seconds"] for line in lines),
+        seconds=tuple(starts[line["task"]] + line["seconds"] for line in lines),
         whole=summary["seconds"],
         waiting=last.get("waiting"),
         staleness=last.get("mean_staleness"),
@@ -135,10 +145,10 @@ def _real(untimed: LearningCurve, summary: dict[str, Any], lines: list[dict[str,
     )
 
 
-def _starts(summary: dict[str, Any]) -> dict[str, float]:
-    """Seconds before each task: the record counts from its own start."""
-    found, so_far = {}, 0.0
+def _get_task_starts(summary: dict[str, Any]) -> dict[str, float]:
+    """Return the start time of each task within the run, because the log times each task from its own start."""
+    starts, elapsed = {}, 0.0
     for task in summary["tasks"]:
-        found[task["task"]] = so_far
-        so_far += task["seconds"]
-    return found
+        starts[task["task"]] = elapsed
+        elapsed += task["seconds"]
+    return starts

@@ -38,54 +38,54 @@ STEM = "given-data"
 
 
 @contextmanager
-def as_options(data: Any, folder: Path, begun: Path) -> Iterator[dict[str, Any]]:
-    """The options by which a run reads `data`. A copy in `folder` stays only if the file `begun` is there in the end.
+def as_options(data: Any, folder: Path, marker: Path) -> Iterator[dict[str, Any]]:
+    """Yield the options with which a training run reads `data`, after copying in-memory data to a file in `folder`.
 
-    Raises:
-        UsageError: they are of no known kind, or not those of the comparison in `folder`.
-        DataError: they are no examples with a label each.
+    `marker` is the file whose existence shows that a comparison has started. If it exists on entry, the data must equal
+    the stored copy. If it does not exist on exit, the copy is deleted.
     """
     if isinstance(data, str | os.PathLike):
         yield {"data": os.fspath(data)}
         return
-    content, options = _content(data)
+    content, options = _to_storable(data)
     path = folder / f"{STEM}.{'npz' if isinstance(content, dict) else 'csv'}"
-    made = not folder.exists()
+    created = not folder.exists()
     make_folder(folder)
     try:
-        _store(content, path, same=begun.exists())
+        _store(content, path, must_match=marker.exists())
         yield {"data": str(path), **options}
     finally:
-        if not begun.exists():
+        if not marker.exists():
             with suppress(OSError):
                 path.unlink(missing_ok=True)
-                if made:
+                if created:
                     folder.rmdir()
 
 
-def _content(data: Any) -> tuple[pd.DataFrame | dict[str, Any], dict[str, str]]:
+def _to_storable(data: Any) -> tuple[pd.DataFrame | dict[str, Any], dict[str, str]]:
     if isinstance(data, pd.DataFrame):
         return data, {"header": "yes"}
     if isinstance(data, np.ndarray | torch.Tensor):
-        alone = _array(data, "x")
-        if alone.dtype.kind not in "biuf":
-            raise DataError(f"x holds values of type {alone.dtype}: give numbers, or a DataFrame.")
-        return {"x": alone}, {"labels": "none"}
+        features = _to_array(data, "x")
+        if features.dtype.kind not in "biuf":
+            raise DataError(f"x has the non-numeric dtype {features.dtype}. Pass a numeric array or a DataFrame.")
+        return {"x": features}, {"labels": "none"}
     if not isinstance(data, tuple | list) or len(data) != 2:
         raise UsageError(
-            f"data of type {type(data).__name__} cannot be used: give a name, a path, an array x, (x, y) or a "
-            f"DataFrame."
+            f"Unsupported data type {type(data).__name__}. Pass a dataset name, a path, an array x, a pair (x, y) or a "
+            "DataFrame."
         )
-    x, y = data[0] if isinstance(data[0], pd.DataFrame) else _array(data[0], "x"), _array(data[1], "y")
+    x, y = data[0] if isinstance(data[0], pd.DataFrame) else _to_array(data[0], "x"), _to_array(data[1], "y")
     if len(x) != len(y):
-        raise DataError(f"x has {len(x)} examples and y has {len(y)} labels: give one label for each.")
+        raise DataError(f"x has {len(x)} examples, but y has {len(y)} labels. Pass one label per example.")
     if pd.isna(y).any():
-        raise DataError("y has missing labels: leave those examples out.")
+        raise DataError("y has missing labels. Remove the unlabeled examples.")
     if not isinstance(x, pd.DataFrame) and x.dtype.kind in "biuf":
         return {"x": x, "y": y.astype(str) if y.dtype == object else y}, {}
     if x.ndim != 2 or y.size != len(y):
         raise DataError(
-            f"x of shape {x.shape} and y of shape {y.shape} make no table: give a row and a label for each example."
+            f"Cannot build a table from x of shape {x.shape} and y of shape {y.shape}. Pass one row and one label per "
+            "example."
         )
     table, name = pd.DataFrame(x), "label"
     while name in table.columns:
@@ -93,34 +93,40 @@ def _content(data: Any) -> tuple[pd.DataFrame | dict[str, Any], dict[str, str]]:
     return table.assign(**{name: y.ravel()}), {"header": "yes", "labels": name}
 
 
-def _array(values: Any, name: str) -> Any:
+def _to_array(values: Any, name: str) -> Any:
     with suppress(ValueError, TypeError):
-        found = np.asarray(values.detach().cpu() if isinstance(values, torch.Tensor) else values)
-        if found.ndim:
-            return found
-    raise DataError(f"{name} of type {type(values).__name__} is no dense array: give one with a row for each example.")
+        array = np.asarray(values.detach().cpu() if isinstance(values, torch.Tensor) else values)
+        if array.ndim:
+            return array
+    raise DataError(
+        f"Cannot convert {name} of type {type(values).__name__} to a dense array. Pass one row per example."
+    )
 
 
-def _store(content: pd.DataFrame | dict[str, Any], path: Path, *, same: bool) -> None:
+def _store(content: pd.DataFrame | dict[str, Any], path: Path, *, must_match: bool) -> None:
     with replacing(path) as partial:
         with partial.open("wb") as file:
             if isinstance(content, dict):
                 np.savez(file, **content)
             else:
                 content.to_csv(file, index=False)
-        if same and not (path.exists() and _sum(path) == _sum(partial)):
+        if must_match and not (path.exists() and _hash_file(path) == _hash_file(partial)):
             partial.unlink()
-            raise UsageError(f"{path.parent} holds a comparison of other data: give the same, or another out.")
+            raise UsageError(
+                f"{path.parent} holds a comparison on different data. Pass the same data, or another directory as out."
+            )
 
 
-def _sum(path: Path) -> bytes:
+def _hash_file(path: Path) -> bytes:
     with path.open("rb") as file:
         return hashlib.file_digest(file, "sha256").digest()
 
 
 _HINTS = get_type_hints(CompareArguments)
-_OWN = {name: hint for name, hint in _HINTS.items() if name not in get_type_hints(Config)}
-_TYPES = {name: hint for group in set(GROUP_OF.values()) for name, hint in get_type_hints(_HINTS[group]).items()} | _OWN
+_COMPARE_OPTIONS = {name: hint for name, hint in _HINTS.items() if name not in get_type_hints(Config)}
+_TYPES = {
+    name: hint for group in set(GROUP_OF.values()) for name, hint in get_type_hints(_HINTS[group]).items()
+} | _COMPARE_OPTIONS
 _FLAG = r"(?<![\w/-])--(?P<name>[a-z][a-z-]*)(?: (?P<value>\d+(?:\.\d+)?|mpi|simulated|best|dbn|auto|time)\b)?"
 
 
@@ -133,46 +139,64 @@ def compare(
     out: str | os.PathLike[str] | None = None,
     **options: Any,
 ) -> Comparison:
-    """Tune strategies with the same budget and rank them, as `anabranch compare` does.
+    """Tune several strategies with the same budget and rank them, as `anabranch compare` does.
+
+    Each strategy tunes its learning rate on a validation set and then trains with several seeds. Strategies are ranked
+    by the time they need to reach a target test error. A single process is always included as the baseline. By default
+    the runs are simulated on a virtual cluster.
 
     Args:
-        data: a data set's name, a path, arrays `(x, y)` or `x`, or a DataFrame. The last two are copied into the
-            folder.
-        strategies: names, each perhaps with options of its own: `["allreduce", "averaging --every 16"]`.
-        workers: of each strategy. One process always takes part as well.
-        out: the folder; a new one in `runs` unless given. The same call with the same folder resumes.
-        **options: those of the command, such as `epochs=5`, `cluster="ethernet-1g"` or `timing_only=True`.
+        data: A dataset name, a path, a pair of arrays `(x, y)`, an unlabeled array `x`, or a DataFrame. Arrays and
+            DataFrames are copied to the output directory.
+        strategies: Strategy names, each optionally followed by its own command-line options, such as `["allreduce",
+            "averaging --every 16"]`.
+        workers: Number of workers for each strategy.
+        out: Output directory. Repeating a call with the same directory resumes it. Default: a new directory in `runs`.
+        **options: Any other option of `anabranch compare`, such as `epochs=5` or `cluster="ethernet-1g"`. With
+            `timing_only=True`, strategies are ranked by predicted run time, without training or writing results.
+
+    Returns:
+        The ranking and a recommendation. Print it to see both.
 
     Raises:
-        UsageError: an option is wrong, or another comparison is in `out`.
-        DataError: the data cannot be used.
-        Interrupted: by Ctrl-C; finished runs are kept.
-        AnabranchError: a run failed.
-    """
-    given = _convert_options({"strategies": strategies, "workers": workers, "out": out, **to_stored_options(options)})
-    spell = partial(_in_python, strategies=given.get("strategies", ""))
-    console, folder = Console(force_jupyter=False), Path(given.get("out") or _default_folder())
+        UsageError: An option is invalid, or `out` holds a different comparison.
+        DataError: The data cannot be used.
+        Interrupted: The comparison was stopped, for example by Ctrl-C. Finished runs are kept.
+        AnabranchError: A training run failed.
 
-    def tell(text: str) -> None:
-        say(console, spell(text))
+    Example:
+        >>> import anabranch
+        >>> strategies = ["allreduce", "averaging"]
+        >>> result = anabranch.compare("digits", strategies, workers=4, timing_only=True)  # doctest: +SKIP
+        >>> sorted(row.strategy for row in result.ranking)  # doctest: +SKIP
+        ['allreduce', 'averaging', 'one process']
+    """
+    settings = _convert_options(
+        {"strategies": strategies, "workers": workers, "out": out, **to_stored_options(options)}
+    )
+    to_python = partial(_in_python, strategies=settings.get("strategies", ""))
+    console, folder = Console(force_jupyter=False), Path(settings.get("out") or _default_folder())
+
+    def show_status(text: str) -> None:
+        say(console, to_python(text))
 
     try:
-        if given.get("timing_only"):
+        if settings.get("timing_only"):
             with (
-                tempfile.TemporaryDirectory() as place,
-                as_options(data, Path(place), Path(place, TERMS)) as read,
-                printing_status(tell),
+                tempfile.TemporaryDirectory() as temporary,
+                as_options(data, Path(temporary), Path(temporary, TERMS)) as data_options,
+                printing_status(show_status),
             ):
-                return time_comparison(_make_arguments(read | given))
-        with as_options(data, folder, folder / TERMS) as read, printing_status(tell):
-            study = run_comparison(_make_arguments(read | given), folder, console)
+                return time_comparison(_make_arguments(data_options | settings))
+        with as_options(data, folder, folder / TERMS) as data_options, printing_status(show_status):
+            study = run_comparison(_make_arguments(data_options | settings), folder, console)
     except AnabranchError as error:
-        resumes = isinstance(error, Interrupted) and not given.get("timing_only")
-        again = f"stopped; finished runs are kept: go on by the same call with out={str(folder)!r}."
-        error.args = (again if resumes else spell(error.in_python()),)
+        resumes = isinstance(error, Interrupted) and not settings.get("timing_only")
+        resume_hint = f"Stopped. Finished runs are kept. To resume, repeat the call with out={str(folder)!r}."
+        error.args = (resume_hint if resumes else to_python(error.in_python()),)
         raise
-    with printing_status(tell):
-        logger.info(f"results in {folder}")
+    with printing_status(show_status):
+        logger.info(f"Results are in {folder}")
         write_page(folder)
     return of_study(study, folder)
 
@@ -189,8 +213,8 @@ def _convert_options(options: Mapping[str, Any]) -> dict[str, Any]:
     return {name: _convert_value(name, value) for name, value in options.items() if value is not None}
 
 
-def _convert_value(name: str, given: Any) -> Any:
-    value, hint = given, _TYPES[name]
+def _convert_value(name: str, original: Any) -> Any:
+    value, hint = original, _TYPES[name]
     if isinstance(value, os.PathLike):
         value = os.fspath(value)
     elif isinstance(value, np.generic):
@@ -202,34 +226,31 @@ def _convert_value(name: str, given: Any) -> Any:
         check_type(value, hint)
         if bool in kinds or not isinstance(value, bool):  # to Python a bool is an int
             return float(value) if type(value) is int and float in kinds and int not in kinds else value
-    raise UsageError(f"{name}={reprlib.repr(given)} does not fit: give {_describe_type(hint)}.")
+    raise UsageError(f"{name} must be {_describe_type(hint)}, got {reprlib.repr(original)}.")
 
 
 def _describe_type(hint: Any) -> str:
     if kinds := get_args(hint):
         return " or ".join(_describe_type(kind) for kind in kinds if kind is not type(None))
-    return {int: "a whole number", float: "a number", bool: "True or False", str: "text, as to the command"}.get(
-        hint, repr(hint)
-    )
+    return {int: "an integer", float: "a number", bool: "True or False", str: "a string"}.get(hint, repr(hint))
 
 
-def _make_arguments(given: Mapping[str, Any]) -> CompareArguments:
-    sources = [
-        f"--{name}={given[name]}" for name in ("preset", "config", "model", "target") if name in given
-    ]  # of defaults
+def _make_arguments(settings: Mapping[str, Any]) -> CompareArguments:
+    # These options determine the defaults of the others, so they are parsed first.
+    sources = [f"--{name}={settings[name]}" for name in ("preset", "config", "model", "target") if name in settings]
     start = parse(sources, "anabranch compare", "", CompareArguments, default_config())
-    changed = start.changed(**{name: value for name, value in given.items() if name not in _OWN})
-    return dataclasses.replace(changed, **{name: value for name, value in given.items() if name in _OWN})
+    changed = start.changed(**{name: value for name, value in settings.items() if name not in _COMPARE_OPTIONS})
+    return dataclasses.replace(changed, **{name: value for name, value in settings.items() if name in _COMPARE_OPTIONS})
 
 
-def _in_python(sentence: str, strategies: str) -> str:
-    """Replace flags by keyword names, except in a strategy's own options and in a quoted command."""
-    kept = [re.escape(" ".join(one.split())) for one in strategies.split(",") if "--" in one]
-    pattern = "|".join([*kept, "its command was .*", _FLAG])
-    return re.sub(pattern, _keyword, sentence).replace("anabranch compare", "anabranch.compare")
+def _in_python(message: str, strategies: str) -> str:
+    """Replace the flags in a message with keyword arguments, except in per-strategy options and quoted commands."""
+    verbatim = [re.escape(" ".join(strategy.split())) for strategy in strategies.split(",") if "--" in strategy]
+    pattern = "|".join([*verbatim, "its command was .*", _FLAG])
+    return re.sub(pattern, _flag_to_keyword, message).replace("anabranch compare", "anabranch.compare")
 
 
-def _keyword(match: re.Match[str]) -> str:
+def _flag_to_keyword(match: re.Match[str]) -> str:
     name, value = (match["name"] or "").replace("-", "_"), match["value"]
     if to_stored_name(name) not in _TYPES:
         return match[0]

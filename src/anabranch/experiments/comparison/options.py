@@ -29,27 +29,29 @@ class CompareArguments(Arguments):
     """All options of `anabranch compare`: its own, and those of `anabranch train`."""
 
     strategies: Annotated[str, tyro.conf.arg(metavar="NAMES")] = STRATEGIES
-    """Which, with commas between; each may have options of its own: "averaging --every 16,bmuf"."""
+    """Comma-separated strategies to compare. Each may have its own options: "averaging --every 16,bmuf"."""
     cluster: Annotated[str, tyro.conf.arg(metavar="NAME|FILE.toml")] = "ethernet-25g"
-    """Where they run, in virtual time: as in `anabranch simulate`."""
+    """Cluster to simulate: a built-in name or a TOML file (see `anabranch simulate`)."""
     tasks_per_node: Annotated[int | None, tyro.conf.arg(metavar="INT")] = None
-    """Workers on each node; as many as it has cores unless given."""
+    """Number of workers per node. Default: one per core."""
     seeds: int = 5
-    """Runs of each strategy, with seeds 0, 1, 2 ..."""
+    """Number of runs per strategy, with seeds 0, 1, 2 and so on."""
     budget: int = 5
-    """Learning rates that each strategy may try, around --learning-rate."""
+    """Number of learning rates to try per strategy, around --learning-rate."""
     equal: Equal = "examples"
-    """examples: all see as many. time: all have as long as one process needs for --epochs."""
+    """Training budget. examples: every strategy trains on the same number of examples.
+    time: every strategy gets the time that one process needs for --epochs."""
     target_error: Annotated[float | None, tyro.conf.arg(metavar="FLOAT")] = None
-    """The race's goal (0.05 is 5 %); a tenth above one process's worst seed unless given."""
+    """Test error to reach, as a fraction (0.05 is 5%).
+    Default: 1.1 times the final error of one process with its worst seed."""
     timing_only: bool = False
-    """Rank by predicted time, without training: no errors, no tuning, no seeds and no files."""
+    """Rank by predicted run time only. Nothing is trained or tuned, and no files are written."""
     jobs: Annotated[int | None, tyro.conf.arg(metavar="INT")] = None
-    """Simulated runs at the same time, each on one core; as many as this process may use unless given."""
+    """Number of simulated runs to execute in parallel, on one core each. Default: all available cores."""
 
 
 def default_config() -> Config:
-    """Return defaults that finish in minutes. Those of `train` would take hours over all rates and seeds."""
+    """Return default options with which a comparison takes minutes. The defaults of `train` would take hours."""
     config = Config()
     return config.changed(
         validation_fraction=0.1, model="mlp", workers=WORKERS, world="simulated", threads=1, epochs=10
@@ -57,82 +59,90 @@ def default_config() -> Config:
 
 
 def check_options(options: CompareArguments) -> None:
-    """Refuse the options of `anabranch train` that a comparison cannot honor, and values out of range."""
+    """Reject out-of-range values, and the options of `anabranch train` that a comparison does not support."""
     world, target = options.parallel.world, options.target_error
     if started_ranks():
-        raise UsageError("anabranch compare starts MPI by itself: start it without mpirun or srun.")
+        raise UsageError("anabranch compare launches MPI itself. Run it without mpirun or srun.")
     if options.resume is not None:
-        raise UsageError("anabranch compare resumes by itself: start it again with the same --out.")
+        raise UsageError("anabranch compare does not take --resume. To resume, run it again with the same --out.")
     if options.training.patience is not None or options.training.keep == "best":
-        raise UsageError("anabranch compare trains all for as long: leave out --patience and --keep best.")
+        raise UsageError("anabranch compare gives all strategies the same budget. Remove --patience and --keep best.")
     if options.run.max_seconds is not None:
-        raise UsageError("anabranch compare trains all for as long: leave out --max-seconds, and give fewer --epochs.")
+        raise UsageError(
+            "anabranch compare gives all strategies the same budget. Remove --max-seconds, and lower --epochs instead."
+        )
     if options.jobs is not None and options.jobs < 1:
-        raise UsageError(f"--jobs must be 1 or more, not {options.jobs}.")
+        raise UsageError(f"--jobs must be at least 1, got {options.jobs}.")
     if target is not None and not 0 < target < 1:
-        raise UsageError(f"--target-error is a fraction between 0 and 1, not {target}: write 0.05 for 5 %.")
+        raise UsageError(f"--target-error must be a fraction between 0 and 1, got {target}. Write 0.05 for 5%.")
     if world not in ("simulated", "mpi"):
-        raise UsageError(f"anabranch compare has no --world {world}: simulated or mpi.")
-    usual = default_config()
-    if options.parallel.strategy != usual.parallel.strategy:
-        raise UsageError(f"anabranch compare has no --strategy: write --strategies {options.parallel.strategy},….")
-    if options.training.seed != usual.training.seed:
-        raise UsageError("anabranch compare has no --seed: --seeds says how many each strategy has, from 0 on.")
+        raise UsageError(f"anabranch compare does not support --backend {world}. Use simulated or mpi.")
+    defaults = default_config()
+    if options.parallel.strategy != defaults.parallel.strategy:
+        raise UsageError(
+            f"anabranch compare does not take --strategy. Use --strategies {options.parallel.strategy},... instead."
+        )
+    if options.training.seed != defaults.training.seed:
+        raise UsageError("anabranch compare does not take --seed. Use --seeds to set the number of seeds, from 0 up.")
     if options.training.stop != "epochs":
-        raise UsageError("anabranch compare gives all the same number of epochs: leave --stop out.")
+        raise UsageError("anabranch compare trains all strategies for a fixed number of epochs. Remove --stop.")
     if options.parallel.split == "auto":
-        raise UsageError("anabranch compare has no --split auto, which is for one strategy: give a number of ranks.")
+        raise UsageError(
+            "anabranch compare does not support --model-parallel auto, which plans for a single strategy. Pass a "
+            "number of ranks."
+        )
     if options.parallel.workers < 2:
-        raise UsageError(f"nothing is distributed on {options.parallel.workers} worker: give --workers 2 or more.")
+        raise UsageError(f"A comparison needs at least 2 workers, got {options.parallel.workers}. Increase --workers.")
     if world == "mpi":
         if (options.cluster, options.tasks_per_node) != (CompareArguments.cluster, CompareArguments.tasks_per_node):
             raise UsageError(
-                "real processes run where they are: leave --cluster and --tasks-per-node out, or --world mpi."
+                "--cluster and --tasks-per-node apply only to simulation. Remove them, or remove --backend mpi."
             )
         find_mpirun()
 
 
 def check_timing_options(options: CompareArguments) -> None:
-    """Refuse options that cannot be combined with `--timing-only`."""
-    for given, option, why in (
-        (options.parallel.world == "mpi", "--world mpi", "is simulated"),
-        (options.target_error is not None, "--target-error", "knows no errors"),
-        (options.equal == "time", "--equal time", "gives all the same epochs"),
+    """Reject options that cannot be combined with `--timing-only`."""
+    for is_set, option, reason in (
+        (options.parallel.world == "mpi", "--backend mpi", "always simulates"),
+        (options.target_error is not None, "--target-error", "measures no errors"),
+        (options.equal == "time", "--equal time", "uses the same epochs for all strategies"),
         (bool(options.run.out), "--out", "writes no files"),
     ):
-        if given:
-            raise UsageError(f"timing alone {why}: drop {option}, or --timing-only.")
+        if is_set:
+            raise UsageError(f"{option} cannot be combined with --timing-only, which {reason}. Remove one of them.")
 
 
 def with_likelihood_ranking(options: CompareArguments) -> CompareArguments:
     """Return the options for a DBN without labels, which is ranked by its log-likelihood."""
-    for given, option in (
+    for is_set, option in (
         (options.target_error is not None, "--target-error"),
         (options.training.pretraining != "contrastive", "--pretraining"),
-        (options.parallel.split != 1, "--split"),
+        (options.parallel.split != 1, "--model-parallel"),
     ):
-        if given:
+        if is_set:
             raise UsageError(
-                f"no labels are learnt, so the likelihoods of whole RBMs are compared: leave {option} out."
+                f"{option} is not supported for a DBN without fine-tuning, which is ranked by the log-likelihood of "
+                "unsharded RBMs. Remove the option."
             )
-    each = options.training.likelihood_each
-    return options.changed(finetune_epochs=0, likelihood_each=1 if each is None else each)
+    interval = options.training.likelihood_each
+    return options.changed(finetune_epochs=0, likelihood_each=1 if interval is None else interval)
 
 
-def parse_cell_config(contender: Contender, cell: Cell) -> Config:
-    """Return the settings of a cell, whose command line includes the strategy's own options."""
-    check_own(contender.options, contender.name)
-    first, *rest = cell.arguments
-    kind = SimulateArguments if first == "simulate" else Arguments
+def parse_cell_config(candidate: Contender, cell: Cell) -> Config:
+    """Parse the command line of one run, which includes the candidate's own options, into a `Config`."""
+    check_own(candidate.options, candidate.name)
+    command, *arguments = cell.arguments
+    kind = SimulateArguments if command == "simulate" else Arguments
     try:
-        with redirect_stderr(io.StringIO()):  # tyro would speak of a command that nobody has typed
-            return as_config(parse(rest, f"anabranch {first}", "", kind))
+        with redirect_stderr(io.StringIO()):  # tyro's error would refer to a command that the user never typed.
+            return as_config(parse(arguments, f"anabranch {command}", "", kind))
     except SystemExit:
         known = [name.replace("_", "-") for name in {*GROUP_OF, *STANDARD_NAMES.values()}]
-        for word in contender.options:
-            name = word[2:].partition("=")[0].replace("_", "-").removeprefix("no-")
-            if word.startswith("--") and name not in known:
-                raise unknown_name(f"option of {contender.strategy}", name, known) from None
+        for argument in candidate.options:
+            name = argument[2:].partition("=")[0].replace("_", "-").removeprefix("no-")
+            if argument.startswith("--") and name not in known:
+                raise unknown_name(f"option of {candidate.strategy}", name, known) from None
         raise UsageError(
-            f"'{contender.name}' has a wrong or missing value: see the options in  anabranch train --help"
+            f"Strategy '{candidate.name}' has an option with an invalid or missing value. See `anabranch train --help`."
         ) from None

@@ -14,16 +14,19 @@ from anabranch.experiments.comparison.terms import ALONE, Contender
 from anabranch.training.measure import ERROR, Measure
 
 CONFIDENCE = 0.95
+_SINGLE_SEED = "Significance cannot be tested with a single seed."
 
 Name = TypeVar("Name", bound=Hashable)
 
 
 @dataclass(frozen=True)
 class Interval:
-    """A mean and the bounds of its confidence interval (Student's t, 95 %); no bounds from one value, or of infinity.
+    """A mean with its 95% confidence interval (Student's t).
+
+    The bounds are None for a single value or an infinite mean.
 
     Attributes:
-        chance: how likely a mean so far from 0 is where the true one is 0.
+        p_value: Two-sided p-value for the null hypothesis that the true mean is 0.
     """
 
     mean: float
@@ -33,11 +36,11 @@ class Interval:
 
     @property
     def half(self) -> float | None:
-        """Of the interval's length."""
+        """Half the width of the interval, or None if it has no bounds."""
         return None if self.low is None or self.high is None else (self.high - self.low) / 2
 
     def times(self, factor: float) -> "Interval":
-        """In another unit."""
+        """Return the interval multiplied by `factor`."""
         low, high = (None if value is None else factor * value for value in (self.low, self.high))
         if factor < 0:
             low, high = high, low
@@ -45,60 +48,62 @@ class Interval:
 
     @property
     def excludes_zero(self) -> bool:
-        """Whether the value is beyond the noise. From one run nobody can tell."""
+        """Whether the mean differs significantly from 0. It is False if the interval has no bounds."""
         return self.low is not None and self.high is not None and (self.low > 0 or self.high < 0)
 
 
 def interval(values: Sequence[float], grain: float = 0.0) -> Interval:
-    """Of the mean of `values`.
+    """Return the mean of `values` with its confidence interval.
 
-    Args:
-        values: at least one.
-        grain: the least standard deviation that they are taken to have, for equal values of a coarse measure are no
-            proof.
+    `min_std` is a lower limit on the standard deviation, because identical values of a coarse metric do not prove that
+    there is no variance.
     """
     if not values:
-        raise ValueError("no values have no mean")
+        raise ValueError("Cannot compute the mean of an empty sequence. Pass at least one value.")
     mean = math.fsum(values) / len(values)
     if len(values) == 1 or math.isinf(mean):
         return Interval(mean, None, None)
     error = max(float(np.std(values, ddof=1)), grain) / math.sqrt(len(values))
     half = float(special.stdtrit(len(values) - 1, (1 + CONFIDENCE) / 2)) * error
-    chance = 2 * float(special.stdtr(len(values) - 1, -abs(mean) / error)) if error else float(mean == 0)
-    return Interval(mean, mean - half, mean + half, chance)
+    p_value = 2 * float(special.stdtr(len(values) - 1, -abs(mean) / error)) if error else float(mean == 0)
+    return Interval(mean, mean - half, mean + half, p_value)
 
 
-def paired(one: Sequence[float], other: Sequence[float], grain: float = 0.0) -> Interval:
-    """Of the differences `one` - `other`, run by run: what the runs of a seed share falls out. `grain` is theirs.
+def paired(first: Sequence[float], second: Sequence[float], min_std: float = 0.0) -> Interval:
+    """Return the confidence interval of the paired differences `first - second`.
 
-    Equal differences are those of a coarse measure, such as an error that is one example or two: they have at least the
-    spread of a value that is known to a step, which is the least between two values here.
+    Pairing by seed cancels the variation that both runs share. `min_std` is a lower limit on the standard deviation of
+    the differences. If all differences are equal, the metric is coarse, such as an error of one or two examples. The
+    limit is then at least the quantization noise of the smallest step between two values.
     """
-    differences = [a - b for a, b in zip(one, other, strict=True)]
-    steps = np.diff(np.unique(np.round([*one, *other], 12)))
+    differences = [a - b for a, b in zip(first, second, strict=True)]
+    steps = np.diff(np.unique(np.round([*first, *second], 12)))
     if len(steps) and np.allclose(differences, differences[0], rtol=1e-9, atol=0):
-        grain = max(grain, float(steps.min()) / math.sqrt(12))
-    return interval(differences, grain)
+        min_std = max(min_std, float(steps.min()) / math.sqrt(12))
+    return interval(differences, min_std)
 
 
-def paired_ratio(one: Sequence[float], other: Sequence[float], grain: float = 0.0) -> Interval:
-    """Of the logarithms of the ratios `one` / `other`, run by run; positive values. `grain` is the logarithms'."""
-    return interval([math.log(a / b) for a, b in zip(one, other, strict=True)], grain)
+def paired_ratio(first: Sequence[float], second: Sequence[float], min_std: float = 0.0) -> Interval:
+    """Return the confidence interval of the paired log-ratios `log(first / second)` of positive values.
+
+    `min_std` is a lower limit on the standard deviation of the log-ratios.
+    """
+    return interval([math.log(a / b) for a, b in zip(first, second, strict=True)], min_std)
 
 
-def beyond_chance(found: Mapping[Name, Interval]) -> set[Name]:
-    """Which of several means are not 0, with 5 % of chance that any of them is there wrongly: Holm's correction."""
-    certain = set[Name]()
-    for name, value in sorted(found.items(), key=lambda item: item[1].chance):
-        if value.chance > (1 - CONFIDENCE) / (len(found) - len(certain)):
+def beyond_chance(intervals: Mapping[Name, Interval]) -> set[Name]:
+    """Return the keys whose means differ significantly from 0, at a family-wise error rate of 5% (Holm's method)."""
+    significant = set[Name]()
+    for name, value in sorted(intervals.items(), key=lambda item: item[1].chance):
+        if value.chance > (1 - CONFIDENCE) / (len(intervals) - len(significant)):
             break
-        certain.add(name)
-    return certain
+        significant.add(name)
+    return significant
 
 
 @dataclass(frozen=True)
 class Result:
-    """All runs of one contender, in the order of the seeds, at the learning rate that it was found to do best with."""
+    """The final runs of one candidate at its best learning rate, in the order of the seeds."""
 
     contender: Contender
     rate: float
@@ -107,54 +112,54 @@ class Result:
 
     @property
     def in_doubt(self) -> bool:
-        """Whether a run ends in an estimate that may not be quoted."""
+        """Whether the final log-likelihood estimate of any run is unreliable."""
         return any(run.in_doubt for run in self.runs)
 
     def times_to(self, target: float) -> tuple[float, ...] | None:
-        """Seconds to the target error, if every run has reached it."""
-        found = [run.seconds_to(target) for run in self.runs]
-        return None if None in found else tuple(value for value in found if value is not None)
+        """Return each run's time to reach the `target` error in seconds, or None if any run did not reach it."""
+        times = [run.seconds_to(target) for run in self.runs]
+        return None if None in times else tuple(value for value in times if value is not None)
 
     def grain(self, target: float) -> float:
-        """How coarse those times are, relative to themselves: they come in whole epochs. A standard deviation.
+        """Return the relative standard deviation of the time to `target` that comes from evaluating once per epoch.
 
-        A time that is known to an epoch of length q is uniformly distributed over it: q / sqrt(12).
+        A time that is known only to within an epoch of length q is uniformly distributed, with deviation q / sqrt(12).
         """
-        parts = [run.epoch_before(target) / at for run in self.runs if (at := run.seconds_to(target))]
-        return math.fsum(parts) / len(parts) / math.sqrt(12) if parts else 0.0
+        fractions = [run.epoch_before(target) / seconds for run in self.runs if (seconds := run.seconds_to(target))]
+        return math.fsum(fractions) / len(fractions) / math.sqrt(12) if fractions else 0.0
 
     def error_grain(self, errors: Sequence[float]) -> float:
-        """How well the examples tell an error such as these: the standard deviation of a proportion."""
+        """Return the binomial standard error of the mean of `errors` on the test set, or 0 if it does not apply."""
         mean, examples = math.fsum(errors) / len(errors), self.runs[0].examples
         return math.sqrt(mean * (1 - mean) / examples) if examples and self.measure.proportion else 0.0
 
     @property
     def cost(self) -> float:
-        """Of a run: seconds, times the workers; infinite where one diverged."""
-        whole = [math.inf if run.diverged else run.whole for run in self.runs]
-        return self.contender.workers * sum(whole) / len(whole)
+        """The mean cost of a run in worker-seconds, or infinity if a run diverged."""
+        durations = [math.inf if run.diverged else run.whole for run in self.runs]
+        return self.contender.workers * sum(durations) / len(durations)
 
     @property
     def errors(self) -> tuple[float, ...]:
-        """At the end."""
+        """The final error of each run."""
         return tuple(run.final for run in self.runs)
 
     def errors_at(self, seconds: float) -> tuple[float, ...] | None:
-        """After so many seconds, if every run had ended an epoch by then."""
-        found = [run.error_at(seconds) for run in self.runs]
-        return None if None in found else tuple(value for value in found if value is not None)
+        """Return each run's error after `seconds`, or None if any run had not finished an epoch by then."""
+        errors = [run.error_at(seconds) for run in self.runs]
+        return None if None in errors else tuple(value for value in errors if value is not None)
 
 
 @dataclass(frozen=True)
 class Place:
-    """A contender's place; contenders between whom the runs cannot tell share one.
+    """A candidate's position in the ranking. Candidates that do not differ significantly share a position.
 
     Attributes:
-        number: 1 for all whom nobody beats.
-        result: the contender's.
-        seconds: to the target error; None where a run did not reach it.
-        error: at the end.
-        beats: the names of those that are worse beyond the noise.
+        number: Position, which is 1 for every candidate that no other beats significantly.
+        result: Runs of the candidate.
+        seconds: Time to reach the target error, or None if any run did not reach it.
+        error: Final error.
+        beats: Names of the candidates that are significantly worse.
     """
 
     number: int
@@ -165,30 +170,36 @@ class Place:
 
     @property
     def name(self) -> str:
-        """The contender's."""
+        """The name of the candidate."""
         return self.result.contender.name
 
 
-def default_target(alone: Result, *, former: bool = False) -> float:
-    """An error that one process reaches with every seed: the measure's slack above its worst one's last.
+def default_target(baseline: Result, *, former: bool = False) -> float:
+    """Return a target error slightly above the worst final error of the single-process baseline.
 
-    A comparison that began before steps were suited keeps the one that it had: a tenth above their mean.
+    The baseline therefore reaches the target with every seed. With `legacy`, the mean final error is used instead of
+    the worst, which preserves the target of comparisons that were started with `--defaults plain` or by old releases.
     """
-    error = interval(alone.errors).mean if former else max(alone.errors)
-    return (1 + math.copysign(alone.measure.slack, error)) * error
+    error = interval(baseline.errors).mean if former else max(baseline.errors)
+    return (1 + math.copysign(baseline.measure.slack, error)) * error
 
 
 def ranking(results: Sequence[Result], target: float) -> list[Place]:
-    """Places: by the time to the target error; those that do not always reach it come after, by their last error.
+    """Rank the candidates by their time to reach the `target` error.
 
-    Under a measure that is not raced, all go by their last error.
-
-    Who shares a place cannot be told apart, and is in order of what a run costs. The chance that places differ among
-    equal contenders is 5 %, however many there are.
+    Candidates that miss the target with any seed come last, ordered by final error. Log-likelihoods are ranked by their
+    final value only. Candidates that do not differ significantly share a place and are ordered by cost. The probability
+    that equally good candidates get different places is 5%, regardless of their number.
     """
-    ordered = {one.contender.name: one for one in sorted(results, key=lambda one: _key(one, target))}
-    leads = {(one, other): _lead(ordered[one], ordered[other], target) for one, other in combinations(ordered, 2)}
-    beaten, places, levels = _beaten(leads), list[Place](), dict[str, int]()
+    ordered = {
+        candidate.contender.name: candidate
+        for candidate in sorted(results, key=lambda candidate: _make_sort_key(candidate, target))
+    }
+    leads = {
+        (candidate, other): _compute_lead(ordered[candidate], ordered[other], target)
+        for candidate, other in combinations(ordered, 2)
+    }
+    beaten, places, levels = _find_significant_wins(leads), list[Place](), dict[str, int]()
     for name in ordered:
         levels[name] = 1 + max((levels[better] for better, worse in beaten if worse == name), default=-1)
     for name, result in ordered.items():
@@ -200,137 +211,169 @@ def ranking(results: Sequence[Result], target: float) -> list[Place]:
     return sorted(places, key=lambda place: (place.number, place.result.cost))
 
 
-def _beaten(leads: Mapping[tuple[str, str], Interval]) -> set[tuple[str, str]]:
-    """The pairs of which the first is better than the second, beyond the noise of all comparisons together."""
+def _find_significant_wins(leads: Mapping[tuple[str, str], Interval]) -> set[tuple[str, str]]:
+    """Return the pairs (better, worse) whose difference is significant after correcting for multiple comparisons."""
     return {pair for pair in beyond_chance(leads) if leads[pair].mean > 0}
 
 
-def distinct(one: Result, other: Result, target: float) -> bool:
-    """Whether the runs can tell the two apart, were they compared alone."""
-    return _lead(one, other, target).excludes_zero
+def distinct(first: Result, second: Result, target: float) -> bool:
+    """Return whether two candidates differ significantly, without correcting for multiple comparisons."""
+    return _compute_lead(first, second, target).excludes_zero
 
 
-def _lead(one: Result, other: Result, target: float) -> Interval:
-    """Of `one` before `other`: by the times to the target if both reach it, else by the last errors."""
-    times, others = one.times_to(target), other.times_to(target)
-    if one.measure.raced and times is not None and others is not None:
-        return paired_ratio(others, times, grain=math.hypot(one.grain(target), other.grain(target)))
-    return _less_wrong(one, one.errors, other, other.errors)
+def _compute_lead(first: Result, second: Result, target: float) -> Interval:
+    """Return the advantage of `first` over `second`: in time to `target` if both reach it, else in final error."""
+    times, others = first.times_to(target), second.times_to(target)
+    if first.measure.raced and times is not None and others is not None:
+        return paired_ratio(others, times, min_std=math.hypot(first.grain(target), second.grain(target)))
+    return _compare_errors(first, first.errors, second, second.errors)
 
 
-def _less_wrong(one: Result, errors: Sequence[float], other: Result, others: Sequence[float]) -> Interval:
-    if math.inf in (*errors, *others):  # who never diverges beats who does
-        lead = max(others) - max(errors)
+def _compare_errors(
+    first: Result, first_errors: Sequence[float], second: Result, second_errors: Sequence[float]
+) -> Interval:
+    if math.inf in (*first_errors, *second_errors):  # A candidate that never diverges beats one that does.
+        lead = max(second_errors) - max(first_errors)
         return Interval(0.0, None, None) if math.isnan(lead) else Interval(lead, lead, lead, chance=0.0)
-    return paired(others, errors, grain=math.hypot(one.error_grain(errors), other.error_grain(others)))
+    return paired(
+        second_errors,
+        first_errors,
+        min_std=math.hypot(first.error_grain(first_errors), second.error_grain(second_errors)),
+    )
 
 
-def speed_up(one: Result, other: Result, target: float) -> float | None:
-    """How many times as fast `one` reaches the target as `other`; geometric mean over the seeds."""
-    times, others = one.times_to(target), other.times_to(target)
-    return None if times is None or others is None else math.exp(paired_ratio(others, times).mean)
+def speed_up(result: Result, baseline: Result, target: float) -> float | None:
+    """Return the speed-up of `result` over `baseline` in reaching `target`, as a geometric mean over the seeds.
+
+    Return None if any run did not reach the target.
+    """
+    times, baseline_times = result.times_to(target), baseline.times_to(target)
+    return None if times is None or baseline_times is None else math.exp(paired_ratio(baseline_times, times).mean)
 
 
 def verdict(places: Sequence[Place], target: float) -> str:
-    """The answer, in a sentence or two."""
+    """Summarize the ranking in a few sentences that name the best strategy, if there is one."""
     first = [place for place in places if place.number == 1]
-    arrived = [place for place in first if place.seconds is not None]
-    alone = next(place for place in places if place.name == ALONE)
-    if not alone.result.measure.raced:
-        return _by_the_end(first, alone, target) + _doubts(places)
-    goal = alone.result.measure.text(target)
-    if not arrived:
-        return f"Nobody reaches {goal} with every seed: give a higher --target-error, or more --epochs."
-    if len(alone.result.runs) == 1:
-        leader = min(arrived, key=lambda place: _key(place.result, target))
-        return (
-            f"{leader.name} was the first at {goal}, with one seed: whether that is more than chance, nobody can tell."
-        )
-    if alone in first:
-        return _undecided(first, alone, goal)
+    reached = [place for place in first if place.seconds is not None]
+    baseline = next(place for place in places if place.name == ALONE)
+    if not baseline.result.measure.raced:
+        return _describe_final_values(first, baseline, target) + _describe_unreliable(places)
+    goal = f"{baseline.result.measure.text(target)} test {baseline.result.measure.name}"
+    if not reached:
+        return f"No candidate reached {goal} with every seed. Increase --target-error or --epochs."
+    if len(baseline.result.runs) == 1:
+        leader = min(reached, key=lambda place: _make_sort_key(place.result, target))
+        return f"{_as_subject(leader.name)} reached {goal} first. {_SINGLE_SEED}"
+    if baseline in first:
+        return _describe_no_winner(first, baseline, goal)
     faster = [place for place in places if ALONE in place.beats]
     if any(place not in faster for place in first):
-        return _in_one_place(first, faster, alone, target)
-    names, times = [place.name for place in arrived], speed_up(arrived[0].result, alone.result, target)
-    fast = f"{times:.2g} times as fast as one process" if times else "where one process does not always arrive"
-    late = _beside([place for place in first if place not in arrived])
+        return _describe_noisy_leaders(first, faster, baseline, target)
+    names, gain = [place.name for place in reached], speed_up(reached[0].result, baseline.result, target)
+    speed = f"with a {gain:.2g}x speed-up over one process" if gain else "while one process did not always reach it"
+    ties = _describe_ties([place.name for place in first if place not in reached], names[0])
     if len(names) == 1:
-        return f"{names[0]} reaches {goal} first, {fast}{late}."
-    return f"{', '.join(names)}: all reach {goal} first, and cannot be told apart; {names[0]} is {fast}{late}."
+        return f"{names[0]} reached {goal} first, {speed}.{ties}"
+    return (
+        f"{_join_names(names)} tied for first place, with no significant difference between them. "
+        f"{names[0]} reached {goal} {speed}.{ties}"
+    )
 
 
-def _by_the_end(first: Sequence[Place], alone: Place, target: float) -> str:
-    """Who ends best; and who of the first gains most time."""
-    best, measure = min(first, key=lambda place: place.error.mean), alone.result.measure
+def _describe_final_values(first: Sequence[Place], baseline: Place, target: float) -> str:
+    """Name the candidate with the best final value, and the first-placed candidate with the highest speed-up."""
+    best, measure = min(first, key=lambda place: place.error.mean), baseline.result.measure
     bound = "at least " if any(run.estimate and run.estimate.bound for run in best.result.runs) else ""
-    said = f"{best.name} ends in the best test {measure.name}, {bound}{measure.text(best.error.mean)}"
-    if len(alone.result.runs) == 1:
-        return f"{said}, with one seed: whether that is more than chance, nobody can tell."
-    said += f"{_beside([place for place in first if place is not best])}."
-    gain, name = max((speed_up(place.result, alone.result, target) or 0.0, place.name) for place in first)
+    summary = (
+        f"{_as_subject(best.name)} had the best final test {measure.name}: {bound}{measure.text(best.error.mean)}."
+    )
+    if len(baseline.result.runs) == 1:
+        return f"{summary} {_SINGLE_SEED}"
+    summary += _describe_ties([place.name for place in first if place is not best], best.name)
+    gain, name = max((speed_up(place.result, baseline.result, target) or 0.0, place.name) for place in first)
+    fastest = f"{name} reached {measure.text(target)} with a {gain:.2f}x speed-up over one process."
+    return f"{summary} {fastest}" if gain > 1 else summary
+
+
+def _describe_unreliable(places: Sequence[Place]) -> str:
+    names = [place.name for place in places if place.result.in_doubt]
+    return f" Do not rely on this ranking: the estimates for {_join_names(names)} are unreliable." if names else ""
+
+
+def _describe_no_winner(first: Sequence[Place], baseline: Place, goal: str) -> str:
+    """Return the verdict for a ranking in which no strategy beats one process significantly."""
+    ties = _describe_ties([place.name for place in first if place is not baseline], ALONE)
+    if baseline.seconds is not None:
+        return f"No strategy reached {goal} significantly faster than one process.{ties}"
     return (
-        f"{said} {name} reaches {measure.text(target)} {gain:.2f} times as fast as one process." if gain > 1 else said
+        f"Inconclusive: one process did not reach {goal} with every seed, and no strategy had a significantly lower "
+        f"final error.{ties} Increase --target-error or --epochs."
     )
 
 
-def _doubts(places: Sequence[Place]) -> str:
-    names = ", ".join(place.name for place in places if place.result.in_doubt)
-    return f" Do not quote this ranking: the estimates of {names} are in doubt." if names else ""
+def _describe_ties(names: Sequence[str], reference: str) -> str:
+    """Return a sentence, with a leading space, that reports `names` as tied with `reference`. Empty without names."""
+    return f" {_as_subject(_join_names(names))} did not differ significantly from {reference}." if names else ""
 
 
-def _undecided(first: Sequence[Place], alone: Place, goal: str) -> str:
-    """Nobody beats one process."""
-    beside = _beside([place for place in first if place is not alone])
-    if alone.seconds is not None:
-        return f"Do not distribute: nobody reaches {goal} sooner than one process beyond the noise{beside}."
-    return (
-        f"Nobody can tell: one process does not reach {goal} with every seed, but nobody ends in a lower error beyond "
-        f"the noise{beside}. Give a higher --target-error, or more --epochs."
-    )
-
-
-def _beside(places: Sequence[Place]) -> str:
-    return f"; {', '.join(place.name for place in places)} cannot be told from it" if places else ""
-
-
-def _in_one_place(first: Sequence[Place], faster: Sequence[Place], alone: Place, target: float) -> str:
-    """Some of the first differ so much from run to run that they cannot be told from one process, which others beat."""
-    said = []
+def _describe_noisy_leaders(first: Sequence[Place], faster: Sequence[Place], baseline: Place, target: float) -> str:
+    """Return the verdict when some strategies beat one process, but a first-placed one is too noisy to do so."""
+    winners = []
     for place in faster:
-        times = speed_up(place.result, alone.result, target)
-        said.append(f"{place.name} ({times:.2g} times)" if times else place.name)
-    like = ", ".join(place.name for place in first if place not in faster)
-    found = f"Faster than one process to {100 * target:.2f} %, beyond the noise: {', '.join(said)}"
-    return f"{found}. In the first place, but not to be told from one process: {like}."
+        gain = speed_up(place.result, baseline.result, target)
+        winners.append(f"{place.name} ({gain:.2g}x speed-up)" if gain else place.name)
+    undecided = _join_names([place.name for place in first if place not in faster])
+    return (
+        f"{_join_names(winners)} reached {100 * target:.2f}% test error significantly faster than one process. "
+        f"{undecided} ranked in first place, but did not differ significantly from one process."
+    )
+
+
+def _join_names(names: Sequence[str]) -> str:
+    """Join names as "a, b and c"."""
+    return f"{', '.join(names[:-1])} and {names[-1]}" if len(names) > 1 else "".join(names)
+
+
+def _as_subject(text: str) -> str:
+    """Capitalize "one process" at the start of a sentence. Strategy names stay as they are typed."""
+    return text[0].upper() + text[1:] if text.startswith(ALONE) else text
 
 
 def answer(places: Sequence[Place], target: float, seconds: float) -> str:
-    """The verdict; where it favours one process, also who is better at `seconds`, of those that have less time."""
-    said = verdict(places, target)
+    """Return the verdict, followed by the best strategy for a time limit of `seconds` where that is useful.
+
+    The addition is made only if one process ranks first or no candidate reaches the target.
+    """
+    summary = verdict(places, target)
     if not places[0].result.measure.raced:
-        return said
-    haste = in_haste([place.result for place in places], seconds)
+        return summary
+    time_limited = in_haste([place.result for place in places], seconds)
     first = [place.name for place in places if place.number == 1]
-    late = all(place.seconds is None for place in places)
-    return f"{said} {haste}" if haste and (ALONE in first or late) else said
+    none_reached = all(place.seconds is None for place in places)
+    return f"{summary} {time_limited}" if time_limited and (ALONE in first or none_reached) else summary
 
 
 def in_haste(results: Sequence[Result], seconds: float) -> str | None:
-    """Who has the least error at `seconds`, if that is not one process, and beyond the noise."""
-    known = {one.contender.name: (one, errors) for one in results if (errors := one.errors_at(seconds))}
+    """Return a sentence naming the strategy with the lowest error after `seconds`.
+
+    Return None unless that strategy is significantly better than one process.
+    """
+    known = {result.contender.name: (result, errors) for result in results if (errors := result.errors_at(seconds))}
     means = {name: interval(errors).mean for name, (_, errors) in known.items()}
     best, *others = sorted(known, key=means.__getitem__) or [ALONE]
-    beaten = _beaten({pair: _less_wrong(*known[pair[0]], *known[pair[1]]) for pair in combinations([best, *others], 2)})
+    beaten = _find_significant_wins(
+        {pair: _compare_errors(*known[pair[0]], *known[pair[1]]) for pair in combinations([best, *others], 2)}
+    )
     if (best, ALONE) not in beaten:
         return None
     measure = results[0].measure
-    here, there = f"{measure.shown(means[best]):.2f} {measure.amount}", measure.text(means[ALONE])
-    like = [name for name in known if name in others and (best, name) not in beaten]
-    beside = f"; {', '.join(like)} cannot be told from it" if like else ""
-    return f"With {seconds:.3g} s and no more it is {best}: {here}, where one process is at {there}{beside}."
+    best_error, baseline_error = f"{measure.text(means[best])} test {measure.name}", measure.text(means[ALONE])
+    ties = _describe_ties([name for name in known if name in others and (best, name) not in beaten], best)
+    limit = f"With a time limit of {seconds:.3g} s"
+    return f"{limit}, {best} is best: {best_error}, against {baseline_error} for one process.{ties}"
 
 
-def _key(result: Result, target: float) -> tuple[bool, float, str]:
+def _make_sort_key(result: Result, target: float) -> tuple[bool, float, str]:
     times = result.times_to(target) if result.measure.raced else None
     mean = interval(result.errors if times is None else [math.log(time) for time in times]).mean
     return times is None, mean, result.contender.name

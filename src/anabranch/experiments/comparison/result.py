@@ -1,4 +1,4 @@
-"""What a comparison comes to, for a program."""
+"""The result that `anabranch.compare` returns, and the ranking of timing-only comparisons."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -16,18 +16,19 @@ from anabranch.utils.formatting import digits, seconds_text
 
 @dataclass(frozen=True)
 class Standing:
-    """A row of the ranking: means over the seeds, and None for what is not known.
+    """One row of a comparison's ranking. Values are means over the seeds, or None if they are not available.
 
     Attributes:
-        strategy: as it was given, or "one process".
-        place: from 1; shared by those that cannot be told apart.
-        seconds: of a whole run.
-        speed_up: over one process, to the target error; with `timing_only`, of a whole run.
-        seconds_to_target: None unless every seed reached it.
-        test_error: at the end, a fraction.
-        learning_rate: the best of those tried.
-        log_likelihood: of a test example at the end, in nats, where that is compared; -∞ if a run diverged.
-        quotable: whether no estimate behind that is in doubt.
+        strategy: Strategy name and options as they were passed, or "one process" for the baseline.
+        place: Position in the ranking, from 1. Strategies that do not differ significantly share a place.
+        seconds: Duration of a full run.
+        speed_up: Speed-up over one process in reaching the target error. With `timing_only`, speed-up of a full run.
+        seconds_to_target: Time to reach the target error, or None unless every seed reached it.
+        test_error: Final test error, as a fraction.
+        learning_rate: Best learning rate found by tuning.
+        log_likelihood: Final log-likelihood per test example in nats, if log-likelihoods are compared. It is -∞ if a
+            run diverged.
+        quotable: Stored name of `reliable`.
     """
 
     strategy: str
@@ -40,16 +41,21 @@ class Standing:
     log_likelihood: float | None = None
     quotable: bool | None = None
 
+    @property
+    def reliable(self) -> bool | None:
+        """Whether all log-likelihood estimates passed their reliability checks. None if error rates are compared."""
+        return self.quotable
+
 
 @dataclass(frozen=True)
 class Comparison:
-    """What `compare` returns. It prints as the ranking and the answer.
+    """The result of `compare`. Printing it shows the ranking table and the recommendation.
 
     Attributes:
-        ranking: the best first; `pandas.DataFrame(ranking)` makes a table of it.
-        answer: which strategy to use, in words.
-        folder: with all figures, charts and runs; None with `timing_only`.
-        table: the ranking as text, with confidence intervals.
+        ranking: One row per strategy, best first. `pandas.DataFrame(ranking)` converts it to a table.
+        answer: Recommendation of which strategy to use, in a few sentences.
+        folder: Directory with all results, charts and runs. None with `timing_only`.
+        table: Ranking as a text table, with confidence intervals.
     """
 
     ranking: list[Standing]
@@ -58,23 +64,25 @@ class Comparison:
     table: str
 
     def __repr__(self) -> str:
-        where = [f"results in {self.folder}"] if self.folder else []
-        return "\n".join([self.table, *where, self.answer])
+        location = [f"Results are in {self.folder}"] if self.folder else []
+        return "\n".join([self.table, *location, self.answer])
 
 
 def of_study(study: Study, folder: Path) -> Comparison:
-    """The result of `study`, whose files are in `folder`."""
-    said = answer(study.places, study.target, study.equal_seconds)
-    return Comparison([_standing(place, study) for place in study.places], said, folder, plain(all_sheets(study)[0]))
+    """Build the `Comparison` for a finished `study` whose files are in `folder`."""
+    recommendation = answer(study.places, study.target, study.equal_seconds)
+    return Comparison(
+        [_make_standing(place, study) for place in study.places], recommendation, folder, plain(all_sheets(study)[0])
+    )
 
 
-def _standing(place: Place, study: Study) -> Standing:
+def _make_standing(place: Place, study: Study) -> Standing:
     result, by_error = place.result, study.terms.measure is ERROR
-    wholes = [run.whole for run in result.runs if not run.diverged]
+    durations = [run.whole for run in result.runs if not run.diverged]
     return Standing(
         strategy=place.name,
         place=place.number,
-        seconds=fmean(wholes) if wholes else None,
+        seconds=fmean(durations) if durations else None,
         speed_up=speed_up(result, study.results[ALONE], study.target),
         seconds_to_target=None if place.seconds is None else place.seconds.mean,
         test_error=place.error.mean if by_error else None,
@@ -84,32 +92,35 @@ def _standing(place: Place, study: Study) -> Standing:
     )
 
 
-HEADS = ("", "predicted time", "times as fast", "MB a worker sent", "computing")
+TIMING_HEADERS = ("", "predicted time", "speed-up", "MB sent per worker", "compute share")
 
 
 def by_time(rows: Mapping[str, Row]) -> Comparison:
-    """Rank the rows of simulations, by the contenders' names. One that did not finish needs only its "outcome"."""
+    """Rank candidates by predicted run time, given one simulation result per candidate name.
+
+    The result of a simulation that did not finish needs only the key "outcome".
+    """
     times = {name: row["virtual_seconds"] for name, row in rows.items() if row["outcome"] == FINISHED}
     ranking, lines = [], []
     for name in sorted(times, key=times.__getitem__):
         seconds, row = times[name], rows[name]
         gain = times[ALONE] / seconds if ALONE in times else None
         ranking.append(Standing(name, 1 + sum(other < seconds for other in times.values()), seconds, gain))
-        costs = digits(row["bytes_per_worker"] / 1e6), f"{100 * row['computing']:.0f} %"
+        costs = digits(row["bytes_per_worker"] / 1e6), f"{100 * row['computing']:.0f}%"
         lines.append((name, seconds_text(seconds), f"{gain:.2f}" if gain else "", *costs))
     untimed = [name for name in rows if name not in times]
-    notes = [f"{name} has no time: {rows[name]['outcome']}." for name in untimed]
-    notes.append("Nothing was trained: a faster strategy may need more epochs for the same error.")
-    table = "\n".join([plain(Sheet("", HEADS, tuple(lines))), *notes])
-    return Comparison([*ranking, *map(Standing, untimed)], _answer(ranking), None, table)
+    notes = [f"{name} could not be timed: {rows[name]['outcome']}." for name in untimed]
+    notes.append("Timing only: a faster strategy may need more epochs to reach the same error.")
+    table = "\n".join([plain(Sheet("", TIMING_HEADERS, tuple(lines))), *notes])
+    return Comparison([*ranking, *map(Standing, untimed)], _recommend_by_time(ranking), None, table)
 
 
-def _answer(ranking: list[Standing]) -> str:
-    if all(one.strategy == ALONE for one in ranking):
+def _recommend_by_time(ranking: list[Standing]) -> str:
+    if all(row.strategy == ALONE for row in ranking):
         return "No strategy could be timed."
     first, time = ranking[0], seconds_text(ranking[0].seconds or 0.0)
     if first.strategy == ALONE:
-        return f"Do not distribute: one process is fastest, with {time}."
-    names = [one.strategy for one in ranking if one.place == 1]
-    gain = f", {first.speed_up:.2f} times as fast as one process" if first.speed_up else ""
+        return f"Do not distribute: one process is fastest ({time})."
+    names = [row.strategy for row in ranking if row.place == 1]
+    gain = f", a {first.speed_up:.2f}x speed-up over one process" if first.speed_up else ""
     return f"{' and '.join(names)} {'are' if names[1:] else 'is'} fastest: {time}{gain}."

@@ -1,4 +1,4 @@
-"""Runs a comparison from its options: fixes or reloads its terms, then trains every candidate or only times it."""
+"""Execution of a comparison: stores or reloads its settings, and then trains or only times every candidate."""
 
 import dataclasses
 import json
@@ -56,44 +56,48 @@ from anabranch.utils.status import hiding_status, logger
 from anabranch.utils.toml import dump_dataclass
 
 TERMS = "terms.json"
+_SETTING_LABELS = {
+    "contenders": "strategies or workers",
+    "world": "backend",
+    "place": "cluster placement",
+    "rate": "learning rate",
+    "validation": "validation fraction",
+    "finetuning": "fine-tuning epochs",
+    "steps": "defaults",
+}
+"""Names that error messages use for the keys of `terms.json`."""
 
 
 def run_comparison(options: CompareArguments, folder: Path, console: Console) -> Study:
-    """Run or resume the comparison in `folder`, and write its results.
-
-    Args:
-        options: the options of the comparison.
-        folder: the output folder.
-        console: shows progress and tables.
-    """
+    """Run or resume the comparison in `folder`, and write its results. Progress is shown on `console`."""
     RunDirectory(folder).check_no_run()
     terms, config = _make_terms(options, folder)
     dataset = load_data(config)
     if config.model.description.kind == "dbn" and not (terms.finetuning and dataset.outputs):
         terms, _ = _make_terms(with_likelihood_ranking(options), folder)
     _check_candidates(terms, dataset)
-    terms, more = _reconcile_terms(terms, folder)
-    _announce(terms)
+    terms, extra_arguments = _reconcile_terms(terms, folder)
+    _log_plan(terms)
     _warn_of_unused_network(options)
     jobs, planned, flag = options.jobs or cores(), _estimate_costs(terms), StopFlag()
     course = Course(console, sample=len(terms.contenders))
-    asked: list[Cell] = []
+    submitted: list[Cell] = []
 
     def run(cells: Sequence[Cell]) -> Mapping[str, Outcome]:
-        asked.extend(cells)
-        later = len(planned) - len(asked)
-        course.expect(later, later * sum(planned) / len(planned))
-        return Runner(folder / "cells", jobs, course, flag, more).run(cells)
+        submitted.extend(cells)
+        remaining = len(planned) - len(submitted)
+        course.expect(remaining, remaining * sum(planned) / len(planned))
+        return Runner(folder / "cells", jobs, course, flag, extra_arguments).run(cells)
 
     try:
         with flag.listening(announce=False):
             study = compare(terms, options.target_error, run)
     except Interrupted as error:
-        if known := {cell.name: done for cell in asked if (done := finished(cell, folder / "cells"))}:
-            console.print(to_terminal_table(so_far(terms.contenders, known, terms.measure)))
-        logger.info(f"{len(known)} of {len(planned)} runs finished")
-        sentence = f"stopped; finished runs are kept: go on with the same command and --out {quoted(folder)}"
-        raise Interrupted(error.exit_code - 128, sentence) from error
+        if outcomes := {cell.name: done for cell in submitted if (done := finished(cell, folder / "cells"))}:
+            console.print(to_terminal_table(so_far(terms.contenders, outcomes, terms.measure)))
+        logger.info(f"{len(outcomes)} of {len(planned)} runs finished")
+        message = f"Stopped. Finished runs are kept. To resume, repeat the command with --out {quoted(folder)}"
+        raise Interrupted(error.exit_code - 128, message) from error
     write(study, folder)
     return study
 
@@ -105,17 +109,17 @@ def time_comparison(options: CompareArguments) -> Comparison:
     dataset, cluster = load_data(config.changed(validation_fraction=0.0)), load_cluster(options.cluster)
     rows: dict[str, Row] = {}
     stages = {}
-    for one in terms.contenders:
-        own = parse_cell_config(one, final_cell(terms, one, terms.rate, 0, 1.0))
-        own = own.changed(world="simulated", rules=terms.rules, steps=terms.steps)
-        check_before_launch(own)
+    for candidate in terms.contenders:
+        candidate_config = parse_cell_config(candidate, final_cell(terms, candidate, terms.rate, 0, 1.0))
+        candidate_config = candidate_config.changed(world="simulated", rules=terms.rules, steps=terms.steps)
+        check_before_launch(candidate_config)
         with hiding_status():
-            run = resolve(own, dataset, 1)
+            run = resolve(candidate_config, dataset, 1)
         if any(phase and phase.entry.minimises for phase in (run.training, run.finetuning)):
-            rows[one.name] = {"outcome": "a line search depends on what it learns"}
+            rows[candidate.name] = {"outcome": "the duration of a line search depends on the training results"}
         else:
-            stages[one.name] = run, make_stage(run, cluster, options.tasks_per_node)
-    logger.info(f"timing {counted(terms.epochs, 'epoch')} on {options.parallel.workers} workers of {cluster.name}")
+            stages[candidate.name] = run, make_stage(run, cluster, options.tasks_per_node)
+    logger.info(f"Timing {counted(terms.epochs, 'epoch')} on {options.parallel.workers} workers of {cluster.name}")
     _warn_of_unused_network(options)
     if missing := unpriced(run, cluster):
         logger.info(missing)
@@ -133,22 +137,22 @@ def time_comparison(options: CompareArguments) -> Comparison:
 
 
 def _make_terms(options: CompareArguments, folder: Path | None) -> tuple[Terms, Config]:
-    """Return the terms of the comparison and the settings that all its runs share."""
+    """Return the comparison's settings and the training `Config` that all its runs share."""
     check_options(options)
     world, stored = options.parallel.world, _read_terms(folder) if folder else None
-    chosen = {"rules": TODAY, "steps": "suited", "dtype": "auto"}
+    inherited = {"rules": TODAY, "steps": "suited", "dtype": "auto"}
     if stored:
-        words = stored["options"]
-        chosen = stored | {
-            "dtype": words[words.index("--dtype") + 1] if "--dtype" in words else Config().training.dtype
+        arguments = stored["options"]
+        inherited = stored | {
+            "dtype": arguments[arguments.index("--dtype") + 1] if "--dtype" in arguments else Config().training.dtype
         }
-    config = as_config(inherit_settings(options, chosen, ["steps", "dtype"]))
-    config = updated(config, {"run": {"rules": chosen["rules"]}}, str((folder or Path()) / TERMS))  # validates it
+    config = as_config(inherit_settings(options, inherited, ["steps", "dtype"]))
+    config = updated(config, {"run": {"rules": inherited["rules"]}}, str((folder or Path()) / TERMS))  # Validates it.
     precision = decided(config.training.dtype)
     terms = Terms(
         contenders=contenders(options.strategies, options.parallel.workers),
         world="mpi" if world == "mpi" else "simulated",
-        place=() if world == "mpi" else _placement_words(options),
+        place=() if world == "mpi" else _get_placement_arguments(options),
         options=shared_words(config.changed(dtype=precision)),
         epochs=config.training.epochs,
         rate=config.training.learning_rate,
@@ -168,26 +172,26 @@ def _check_candidates(terms: Terms, dataset: Dataset) -> None:
     """Resolve each candidate's settings now, so that a mistake does not surface after hours."""
     if terms.measure is ERROR and not dataset.classes:
         raise UsageError(
-            f"errors are compared, but {dataset.name} has no classes: give data with such labels, "
-            "or compare likelihoods by --model dbn --finetune-epochs 0."
+            f"Cannot compare test errors, because {dataset.name} has no class labels. Use a classification dataset, "
+            "or compare log-likelihoods with --model dbn --finetune-epochs 0."
         )
-    for contender in terms.contenders:
-        resolve(parse_cell_config(contender, tuning_cell(terms, contender, terms.rate)), dataset, 1)
+    for candidate in terms.contenders:
+        resolve(parse_cell_config(candidate, tuning_cell(terms, candidate, terms.rate)), dataset, 1)
 
 
 def _reconcile_terms(terms: Terms, folder: Path) -> tuple[Terms, list[str]]:
-    """Store the terms, or check them against those that an earlier start has stored.
+    """Store the comparison's settings in `folder`, or check them against the stored ones when resuming.
 
     Returns:
-        The terms as they were first stored, and extra arguments for each run: the defaults under which the comparison
-        began, and the new location of data that have moved.
+        The settings as they were first stored, and extra arguments for each run: the defaults under which the
+        comparison began, and the new location of the data if it has moved.
     """
     make_folder(folder)
-    more = ["--rules", str(terms.rules)] if terms.rules != RunOptions.rules else []
-    more += ["--steps", terms.steps] if terms.steps != Config().training.steps else []
+    extra_arguments = ["--rules", str(terms.rules)] if terms.rules != RunOptions.rules else []
+    extra_arguments += ["--steps", terms.steps] if terms.steps != Config().training.steps else []
     stored = _read_terms(folder)
     if stored and (moved := _find_moved_data(stored["options"], terms.options, folder)):
-        more += ["--data", moved]
+        extra_arguments += ["--data", moved]
         terms = dataclasses.replace(terms, options=tuple(stored["options"]))
     content: dict[str, Any] = json.loads(json.dumps(terms.as_data()))
 
@@ -199,50 +203,52 @@ def _reconcile_terms(terms: Terms, folder: Path) -> tuple[Terms, list[str]]:
         return bool(old == new)
 
     if stored and (changed := find_changed_settings(stored, content, {"cluster": is_same_cluster})):
+        labels = ", ".join(_SETTING_LABELS.get(name, name) for name in changed)
         raise UsageError(
-            f"{folder} holds a comparison with other {', '.join(changed)}: give the same options, or another --out."
+            f"{folder} holds a comparison with different settings ({labels}). Use the same options to resume it, or "
+            "choose another --out."
         )
     write_json(folder / TERMS, content)
-    return terms, more
+    return terms, extra_arguments
 
 
 def _find_moved_data(before: Sequence[str], now: Sequence[str], folder: Path) -> str | None:
     """Return the new data path if it is the only option that has changed, after checking that the data are the same."""
     if "--data" not in before or "--data" not in now or list(before) == list(now):
         return None
-    at = list(before).index("--data") + 1
-    there = now[list(now).index("--data") + 1]
+    index = list(before).index("--data") + 1
+    new_path = now[list(now).index("--data") + 1]
     note_path = next(iter(sorted(folder.glob("cells/**/data.json"))), None)
-    if [*before[:at], there, *before[at + 1 :]] != list(now) or note_path is None:
+    if [*before[:index], new_path, *before[index + 1 :]] != list(now) or note_path is None:
         return None
     run = RunDirectory(note_path.parent)
-    config = updated(run.read_config(), {"data": {"data": there}}, str(run.config))
+    config = updated(run.read_config(), {"data": {"data": new_path}}, str(run.config))
     with hiding_status():
         check_noted(load_data(config, run.read_data_note()), run)
-    return there
+    return new_path
 
 
 def _read_terms(folder: Path) -> dict[str, Any] | None:
-    """Return the terms that an earlier start has stored, or None."""
-    path, remedy = folder / TERMS, f"give another --out, or delete {folder}."
+    """Return the settings stored in `folder` by an earlier invocation, or None if there are none."""
+    path, remedy = folder / TERMS, f"Choose another --out, or delete {folder}."
     stored = read_json(path, remedy, keys=("options",))
     if stored is None:
         return None
     if not isinstance(stored["options"], list):
         raise unreadable_error(path, remedy)
-    return {"rules": 1, "steps": "plain", **stored}  # the only behavior of the releases that did not store these
+    return {"rules": 1, "steps": "plain", **stored}  # Releases that did not store these keys always behaved this way.
 
 
-def _placement_words(options: CompareArguments) -> tuple[str, ...]:
-    load_cluster(options.cluster)  # refuses an unknown one
+def _get_placement_arguments(options: CompareArguments) -> tuple[str, ...]:
+    load_cluster(options.cluster)  # Raises if the cluster is unknown.
     spread = () if options.tasks_per_node is None else ("--tasks-per-node", str(options.tasks_per_node))
     return ("--cluster", options.cluster, *spread)
 
 
-def _announce(terms: Terms) -> None:
-    names = ", ".join(one.name for one in terms.contenders)
-    each = f"{counted(terms.budget, 'learning rate')} and {counted(terms.seeds, 'seed')}"
-    logger.info(f"{names}: up to {each} each, {len(_estimate_costs(terms))} runs at most")
+def _log_plan(terms: Terms) -> None:
+    names = ", ".join(candidate.name for candidate in terms.contenders)
+    budget = f"{counted(terms.budget, 'learning rate')} and {counted(terms.seeds, 'seed')}"
+    logger.info(f"Comparing {names}: up to {budget} each, at most {len(_estimate_costs(terms))} runs")
 
 
 def _warn_of_unused_network(options: CompareArguments) -> None:
@@ -255,12 +261,12 @@ def _warn_of_unused_network(options: CompareArguments) -> None:
 
 
 def _estimate_costs(terms: Terms) -> list[float]:
-    """Return the cost of each run, as far as it is known before the first one."""
-    counts = {one: (terms.budget if one.tuned else 1) + terms.seeds for one in terms.contenders}
-    return [tuning_cell(terms, one, terms.rate).cost for one, count in counts.items() for _ in range(count)]
+    """Return the relative cost of each planned run, estimated before any run has started."""
+    counts = {candidate: (terms.budget if candidate.tuned else 1) + terms.seeds for candidate in terms.contenders}
+    return [tuning_cell(terms, candidate, terms.rate).cost for candidate, count in counts.items() for _ in range(count)]
 
 
 def to_terminal_table(sheet: Sheet) -> Table:
     """Lay out a table of results for the terminal."""
-    look = {"title_justify": "left", "show_edge": False, "padding": (0, 1, 0, 0)}
-    return text_table(sheet.heads, sheet.rows, sheet.heads[:1], title=Text(sheet.title), **look)
+    style = {"title_justify": "left", "show_edge": False, "padding": (0, 1, 0, 0)}
+    return text_table(sheet.heads, sheet.rows, sheet.heads[:1], title=Text(sheet.title), **style)

@@ -1,4 +1,4 @@
-"""A comparison from its terms to its places: learning rates first, then the runs that count."""
+"""The procedure of a comparison: learning rate tuning, final runs with several seeds, and ranking."""
 
 import math
 from collections.abc import Callable, Mapping, Sequence
@@ -12,12 +12,18 @@ from anabranch.experiments.comparison.terms import Contender, Terms, final_cell,
 from anabranch.strategies.catalogue import find
 
 Runs = Callable[[Sequence[Cell]], Mapping[str, Outcome]]
-"""Runs cells, or finds them finished, and gives the outcomes by their names."""
+"""A function that executes runs, or reuses finished ones, and returns their outcomes by name."""
 
 
 @dataclass(frozen=True)
 class Trials:
-    """What the search for a contender's learning rate has found: validation errors, the best run, rates in doubt."""
+    """The results of one candidate's learning rate search.
+
+    Attributes:
+        errors: Validation error of each learning rate that was tried.
+        best: Learning curve of the best rate.
+        in_doubt: Rates whose log-likelihood estimate is unreliable.
+    """
 
     errors: dict[float, float]
     best: LearningCurve
@@ -25,13 +31,13 @@ class Trials:
 
     @property
     def rate(self) -> float:
-        """The best."""
+        """The learning rate with the lowest validation error."""
         return best_rate(self.errors)
 
 
 @dataclass(frozen=True)
 class Study:
-    """A finished comparison; trials and results by the names of the contenders."""
+    """A finished comparison. `trials` and `results` are keyed by candidate name."""
 
     terms: Terms
     trials: dict[str, Trials]
@@ -41,128 +47,140 @@ class Study:
 
     @property
     def equal_seconds(self) -> float:
-        """When the first of all contenders had finished, with every seed; of the steady ones, if there are any."""
-        wholes = {one: [run.whole for run in one.runs if not run.diverged] for one in self.results.values()}
-        steady = [whole for one, whole in wholes.items() if len(whole) == len(one.runs)]
-        return min(max(whole) for whole in steady or wholes.values() if whole)
+        """The earliest time at which some candidate had finished all its runs.
+
+        Candidates with a diverged run count only if every candidate has one.
+        """
+        durations = {result: [run.whole for run in result.runs if not run.diverged] for result in self.results.values()}
+        converged = [seconds for result, seconds in durations.items() if len(seconds) == len(result.runs)]
+        return min(max(seconds) for seconds in converged or durations.values() if seconds)
 
 
 def compare(terms: Terms, target: float | None, run: Runs) -> Study:
-    """Run everything; `target` is an error (a fraction), chosen by `default_target` if it is None.
+    """Tune every candidate, train it with all seeds, and rank the results.
 
-    Raises:
-        AnabranchError: one process diverged, which would set the target; or all runs did.
+    `target` is the error to reach, as a fraction. If it is None, it is derived from the single-process baseline.
     """
     trials = _tune(terms, run)
     cells = {
-        one.name: [
-            final_cell(terms, one, trials[one.name].rate, seed, _length(terms, one, trials))
+        candidate.name: [
+            final_cell(terms, candidate, trials[candidate.name].rate, seed, _get_epoch_factor(terms, candidate, trials))
             for seed in range(terms.seeds)
         ]
-        for one in terms.contenders
+        for candidate in terms.contenders
     }
-    # Seed after seed: what slows a real machine down for a while then meets all contenders.
-    outcomes = run([cell for of_one_seed in zip(*cells.values(), strict=True) for cell in of_one_seed])
+    # Interleave the candidates by seed, so that a temporary slowdown of the machine affects all of them.
+    outcomes = run([cell for seed_runs in zip(*cells.values(), strict=True) for cell in seed_runs])
     results = {
-        one.name: Result(
-            one,
-            trials[one.name].rate,
-            tuple(learning_curve(outcomes[cell.name], terms.measure) for cell in cells[one.name]),
+        candidate.name: Result(
+            candidate,
+            trials[candidate.name].rate,
+            tuple(learning_curve(outcomes[cell.name], terms.measure) for cell in cells[candidate.name]),
             terms.measure,
         )
-        for one in terms.contenders
+        for candidate in terms.contenders
     }
-    alone = results[terms.contenders[0].name]
-    _check_ended(alone, list(results.values()), target)
-    goal = default_target(alone, former=terms.steps == "plain" and terms.measure.raced) if target is None else target
+    baseline = results[terms.contenders[0].name]
+    _check_divergence(baseline, list(results.values()), target)
+    goal = default_target(baseline, former=terms.steps == "plain" and terms.measure.raced) if target is None else target
     return Study(terms, trials, results, goal, ranking(list(results.values()), goal))
 
 
-def _check_ended(alone: Result, results: Sequence[Result], target: float | None) -> None:
-    lost = sum(run.diverged for run in alone.runs)
-    if lost and target is None:
-        what, otherwise = ("an error", ", or a --target-error") if alone.measure.raced else ("a figure", "")
+def _check_divergence(baseline: Result, results: Sequence[Result], target: float | None) -> None:
+    diverged = sum(run.diverged for run in baseline.runs)
+    if diverged and target is None:
+        alternative = ", or set --target-error" if baseline.measure.raced else ""
         raise AnabranchError(
-            f"one process diverged with {lost} of {len(alone.runs)} seeds at its best learning rate, {alone.rate:g}, "
-            f"and the target is {what} that it reaches: give a lower --learning-rate and another --out{otherwise}."
+            f"Cannot derive a target, because the single-process baseline diverged with {diverged} of "
+            f"{len(baseline.runs)} seeds at its best learning rate, {baseline.rate:g}. Use a lower --learning-rate and "
+            f"a new --out{alternative}."
         )
-    if all(run.diverged for one in results for run in one.runs):
-        raise AnabranchError("every run diverged: give a lower --learning-rate and another --out.")
+    if all(run.diverged for result in results for run in result.runs):
+        raise AnabranchError("Every run diverged. Use a lower --learning-rate and a new --out.")
 
 
 def _tune(terms: Terms, run: Runs) -> dict[str, Trials]:
-    """Try learning rates for all contenders at the same time, a round of trials after another."""
-    runs: dict[str, dict[float, LearningCurve]] = {one.name: {} for one in terms.contenders}
-    while wanted := [(one, rate) for one in terms.contenders for rate in _wanted(terms, one, runs[one.name])]:
-        cells = {(one.name, rate): tuning_cell(terms, one, rate) for one, rate in wanted}
-        # Rate after rate: every contender's pace is then known early, and with it the time in all.
+    """Search the learning rates of all candidates together, in rounds."""
+    runs: dict[str, dict[float, LearningCurve]] = {candidate.name: {} for candidate in terms.contenders}
+    while pending := [
+        (candidate, rate)
+        for candidate in terms.contenders
+        for rate in _propose_rates(terms, candidate, runs[candidate.name])
+    ]:
+        cells = {(candidate.name, rate): tuning_cell(terms, candidate, rate) for candidate, rate in pending}
+        # Ordering by rate times every candidate early, which makes the estimate of the remaining time accurate.
         outcomes = run([cells[key] for key in sorted(cells, key=lambda key: key[1])])
         for (name, rate), cell in cells.items():
             runs[name][rate] = learning_curve(outcomes[cell.name], terms.measure)
-    return {name: _trials(tried) for name, tried in runs.items()}
+    return {name: _summarize_trials(tried) for name, tried in runs.items()}
 
 
-def _trials(tried: Mapping[float, LearningCurve]) -> Trials:
-    errors = _errors(tried)
+def _summarize_trials(tried: Mapping[float, LearningCurve]) -> Trials:
+    errors = _get_errors(tried)
     return Trials(errors, tried[best_rate(errors)], frozenset(rate for rate, run in tried.items() if run.in_doubt))
 
 
-def _wanted(terms: Terms, contender: Contender, tried: Mapping[float, LearningCurve]) -> list[float]:
-    budget = terms.budget if contender.tuned else 1
-    first = min(terms.rate, _SIGNED_RATE) if find(contender.strategy).signed else terms.rate
-    return next_rates(_errors(tried), budget, first)
+def _propose_rates(terms: Terms, candidate: Contender, tried: Mapping[float, LearningCurve]) -> list[float]:
+    budget = terms.budget if candidate.tuned else 1
+    first = min(terms.rate, _SIGNED_RATE) if find(candidate.strategy).signed else terms.rate
+    return next_rates(_get_errors(tried), budget, first)
 
 
-def _errors(tried: Mapping[float, LearningCurve]) -> dict[float, float]:
+def _get_errors(tried: Mapping[float, LearningCurve]) -> dict[float, float]:
     return {rate: math.inf if run.diverged else run.final for rate, run in tried.items()}
 
 
-def _length(terms: Terms, contender: Contender, trials: Mapping[str, Trials]) -> float:
-    """Epochs as a multiple of those asked for: as many as the others, or as many as fit into one process's time."""
-    own, alone = trials[contender.name].best.whole, trials[terms.contenders[0].name].best.whole
-    return alone / own if terms.equal == "time" and own and alone else 1.0
+def _get_epoch_factor(terms: Terms, candidate: Contender, trials: Mapping[str, Trials]) -> float:
+    """Return the factor that scales the candidate's epochs: 1, or with `--equal time` its speed-up over one process."""
+    seconds, baseline_seconds = trials[candidate.name].best.whole, trials[terms.contenders[0].name].best.whole
+    return baseline_seconds / seconds if terms.equal == "time" and seconds and baseline_seconds else 1.0
 
 
-_SIGNED_RATE = 0.00316  # where every weight moves by the rate
+_SIGNED_RATE = 0.00316  # Highest initial rate for sign-based strategies, which move every weight by the full rate.
 STEP = math.sqrt(10)
 
 
 def next_rates(errors: Mapping[float, float], budget: int, first: float) -> list[float]:
-    """The rates to try now, all at the same time; none when the budget is spent.
+    """Return the learning rates to try in the next round, or an empty list if the budget is used up.
 
-    First `first` and its neighbours; then beyond the best as long as it is the outermost; then halfway (on the
-    logarithmic scale) towards its better neighbour, and towards the other; beyond the outermost where three digits
-    leave nothing between. Rates are rounded to three digits, so that they can be typed.
+    The first round tries `first` and its two neighbors. The search then extends outward while the best rate is the
+    lowest or highest one. Otherwise it bisects on a log scale, first toward the better neighbor and then toward the
+    other. Rates are rounded to three digits so that they are easy to type. If rounding leaves no new rate in between,
+    the search extends outward again.
 
     Args:
-        errors: of the rates that were tried; infinite where training diverged.
-        budget: rates that may be tried in all.
-        first: the rate in the middle.
+        errors: Validation error of each rate tried so far, infinite if training diverged.
+        budget: Total number of rates that may be tried.
+        first: Rate at which the search starts.
     """
-    left = budget - len(errors)
-    if left <= 0:
+    remaining = budget - len(errors)
+    if remaining <= 0:
         return []
     if not errors:
-        return [_rounded(first * STEP**power) for power in (0, -1, 1)][:left]
+        return [_round_rate(first * STEP**power) for power in (0, -1, 1)][:remaining]
     tried = sorted(errors)
-    wanted = [*_around(tried, best_rate(errors), errors), _rounded(tried[0] / STEP), _rounded(tried[-1] * STEP)]
-    return [rate for rate in wanted if rate not in errors][: min(left, 1)]
+    proposals = [
+        *_propose_near_best(tried, best_rate(errors), errors),
+        _round_rate(tried[0] / STEP),
+        _round_rate(tried[-1] * STEP),
+    ]
+    return [rate for rate in proposals if rate not in errors][: min(remaining, 1)]
 
 
 def best_rate(errors: Mapping[float, float]) -> float:
-    """The rate of the least error; of several, the lowest rate, which is the safest."""
+    """Return the learning rate with the lowest error. Ties go to the lowest rate, which is the safest."""
     return min(errors, key=lambda rate: (errors[rate], rate))
 
 
-def _around(tried: list[float], best: float, errors: Mapping[float, float]) -> list[float]:
-    at = tried.index(best)
-    if at == 0:
-        return [_rounded(best / STEP)]
-    if at == len(tried) - 1:
-        return [_rounded(best * STEP)]
-    neighbours = sorted((tried[at - 1], tried[at + 1]), key=lambda rate: errors[rate])
-    return [_rounded(math.sqrt(best * rate)) for rate in neighbours]
+def _propose_near_best(tried: list[float], best: float, errors: Mapping[float, float]) -> list[float]:
+    index = tried.index(best)
+    if index == 0:
+        return [_round_rate(best / STEP)]
+    if index == len(tried) - 1:
+        return [_round_rate(best * STEP)]
+    neighbors = sorted((tried[index - 1], tried[index + 1]), key=lambda rate: errors[rate])
+    return [_round_rate(math.sqrt(best * rate)) for rate in neighbors]
 
 
-def _rounded(rate: float) -> float:
+def _round_rate(rate: float) -> float:
     return float(f"{rate:.3g}")

@@ -1,4 +1,4 @@
-"""The figures of a comparison as tables: for a terminal, as Markdown, and as data."""
+"""The result tables of a comparison, and their formatting as plain text or Markdown."""
 
 import math
 from collections.abc import Mapping, Sequence
@@ -17,7 +17,7 @@ from anabranch.utils.formatting import markdown_table
 
 @dataclass(frozen=True)
 class Sheet:
-    """A table of text; the first column names the row."""
+    """A table of strings whose first column names the row. The field names are keys in `comparison.json`."""
 
     title: str
     heads: tuple[str, ...]
@@ -25,17 +25,17 @@ class Sheet:
 
 
 def all_sheets(study: Study) -> list[Sheet]:
-    """The ranking, what it cost, and how the learning rates were found."""
-    return [_ranking(study), _costs(study), _trials(study)]
+    """Return the ranking table, the cost table and the learning rate table."""
+    return [_make_ranking_table(study), _make_cost_table(study), _make_tuning_table(study)]
 
 
 def markdown(sheet: Sheet) -> str:
-    """The table as Markdown."""
+    """Format the table as Markdown."""
     return f"**{sheet.title}**\n\n{markdown_table(sheet.heads, sheet.rows, sheet.heads[:1])}"
 
 
 def plain(sheet: Sheet) -> str:
-    """The table as text, without its title; long heads take several lines."""
+    """Format the table as plain text without its title, wrapping long headers."""
     heads = [wrap(head, 14) for head in sheet.heads]
     height = max(map(len, heads))
     rows = [*zip(*([""] * (height - len(head)) + head for head in heads), strict=True), *sheet.rows]
@@ -43,71 +43,77 @@ def plain(sheet: Sheet) -> str:
     return "\n".join("  ".join([name.ljust(first), *map(str.rjust, cells, widths)]).rstrip() for name, *cells in rows)
 
 
-def so_far(contenders: Sequence[Contender], outcomes: Mapping[str, Outcome], measure: Measure) -> Sheet:
-    """What the finished runs of a stopped comparison have found, by the names of their cells. It ranks nobody."""
+def so_far(candidates: Sequence[Contender], outcomes: Mapping[str, Outcome], measure: Measure) -> Sheet:
+    """Tabulate the finished runs of an interrupted comparison, without ranking them. `outcomes` is keyed by name."""
 
     def runs(prefix: str) -> list[LearningCurve]:
         return [learning_curve(done, measure) for name, done in outcomes.items() if name.startswith(prefix)]
 
-    def mean(some: list[LearningCurve]) -> str:
-        return _mean([measure.shown(run.final) for run in some], "{:.2f}") + DOUBT * any(run.in_doubt for run in some)
+    def mean(curves: list[LearningCurve]) -> str:
+        return _format_mean([measure.shown(run.final) for run in curves], "{:.2f}") + DOUBT * any(
+            run.in_doubt for run in curves
+        )
 
     rows = []
-    for one in contenders:
-        tried, final = sorted(runs(f"{one.slug}-rate-"), key=lambda run: run.final), runs(f"{one.slug}-seed-")
-        rows.append((one.name, str(len(tried)), mean(tried[:1]), str(len(final)), mean(final)))
+    for candidate in candidates:
+        tried, final = (
+            sorted(runs(f"{candidate.slug}-rate-"), key=lambda run: run.final),
+            runs(f"{candidate.slug}-seed-"),
+        )
+        rows.append((candidate.name, str(len(tried)), mean(tried[:1]), str(len(final)), mean(final)))
     heads = ("", "rates tried", f"best validation {measure.label}", "seeds", f"test {measure.label}")
-    return Sheet("So far", heads, tuple(rows))
+    return Sheet("Results so far", heads, tuple(rows))
 
 
-def _ranking(study: Study) -> Sheet:
+def _make_ranking_table(study: Study) -> Sheet:
     measure = study.terms.measure
-    goal, at, amount = measure.text(study.target), f"{study.equal_seconds:.3g} s", measure.amount
-    heads = ("", "place", f"seconds to {goal}", "times as fast", f"{amount} at the end", f"{amount} after {at}")
-    alone = study.results[ALONE]
+    goal, time_limit = measure.text(study.target), f"{study.equal_seconds:.3g} s"
+    metric = f"test {measure.label}" if measure.proportion else measure.unit  # The title names the log-likelihood.
+    heads = ("", "place", f"seconds to {goal}", "speed-up", f"final {metric}", f"{metric} after {time_limit}")
+    baseline = study.results[ALONE]
     rows = []
     for place in study.places:
         shared = "=" if sum(other.number == place.number for other in study.places) > 1 else ""
-        times = speed_up(place.result, alone, study.target)
+        gain = speed_up(place.result, baseline, study.target)
         rows.append(
             (
                 place.result.contender.name,
                 f"{place.number}{shared}",
-                _arrival(place, study.target),
-                "" if times is None else f"{times:.2f}",
-                _figure(place.error, place.result),
-                _figure_at(place, study.equal_seconds),
+                _format_time_to_target(place, study.target),
+                "" if gain is None else f"{gain:.2f}",
+                _format_error(place.error, place.result),
+                _format_error_at(place, study.equal_seconds),
             )
         )
     return Sheet("Ranking" if measure.raced else f"Ranking by test {measure.name}", heads, tuple(rows))
 
 
-def _arrival(place: Place, target: float) -> str:
+def _format_time_to_target(place: Place, target: float) -> str:
     if place.seconds is not None:
-        return _with_bounds(place.seconds, "{:.3g}")
+        return _format_interval(place.seconds, "{:.3g}")
     runs = place.result.runs
     reached = sum(run.seconds_to(target) is not None for run in runs)
-    return f"in {reached} of {len(runs)} runs"
+    return f"{reached} of {len(runs)} runs"
 
 
-def _figure(error: Interval, result: Result) -> str:
+def _format_error(error: Interval, result: Result) -> str:
     if math.isinf(error.mean):
         return "diverged"
-    return _with_bounds(error.times(result.measure.shown(1)), "{:.2f}") + DOUBT * result.in_doubt
+    return _format_interval(error.times(result.measure.shown(1)), "{:.2f}") + DOUBT * result.in_doubt
 
 
-def _with_bounds(value: Interval, shape: str) -> str:
-    mean = shape.format(value.mean)
-    return mean if value.half is None else f"{mean} ± {shape.format(value.half)}"
+def _format_interval(value: Interval, template: str) -> str:
+    mean = template.format(value.mean)
+    return mean if value.half is None else f"{mean} ± {template.format(value.half)}"
 
 
-def _figure_at(place: Place, seconds: float) -> str:
+def _format_error_at(place: Place, seconds: float) -> str:
     errors = place.result.errors_at(seconds)
-    return "no epoch yet" if errors is None else _figure(interval(errors), place.result)
+    return "no epoch yet" if errors is None else _format_error(interval(errors), place.result)
 
 
-def _costs(study: Study) -> Sheet:
-    heads = ("", "learning rate", "epochs", "seconds", "MB a worker sent", "waiting", "staleness")
+def _make_cost_table(study: Study) -> Sheet:
+    heads = ("", "learning rate", "epochs", "seconds", "MB sent per worker", "waiting", "staleness")
     rows = []
     for place in study.places:
         result = place.result
@@ -115,39 +121,39 @@ def _costs(study: Study) -> Sheet:
         rows.append(
             (
                 result.contender.name,
-                f"{result.rate:g}" if result.contender.tuned else _unruled(result.contender),
-                _mean([run.epochs for run in runs], "{:.0f}"),
-                _mean([run.whole for run in runs], "{:.3g}"),
-                _mean([run.bytes_per_worker and run.bytes_per_worker / 1e6 for run in runs], "{:,.1f}"),
-                _mean([run.waiting and 100 * run.waiting for run in runs], "{:.1f} %"),
-                _mean([run.staleness for run in runs], "{:.2f}"),
+                f"{result.rate:g}" if result.contender.tuned else _describe_missing_rate(result.contender),
+                _format_mean([run.epochs for run in runs], "{:.0f}"),
+                _format_mean([run.whole for run in runs], "{:.3g}"),
+                _format_mean([run.bytes_per_worker and run.bytes_per_worker / 1e6 for run in runs], "{:,.1f}"),
+                _format_mean([run.waiting and 100 * run.waiting for run in runs], "{:.1f}%"),
+                _format_mean([run.staleness for run in runs], "{:.2f}"),
             )
         )
-    return Sheet("What a run costs", heads, tuple(rows))
+    return Sheet("Cost per run", heads, tuple(rows))
 
 
-def _unruled(contender: Contender) -> str:
-    """What moves it in place of a learning rate; of a strategy of the user's own that is not known."""
-    return "line search" if contender.strategy in CATALOGUE else "none"
+def _describe_missing_rate(candidate: Contender) -> str:
+    """Return the text for the learning rate column of a strategy that has no learning rate."""
+    return "line search" if candidate.strategy in CATALOGUE else "none"
 
 
-def _mean(values: Sequence[float | None], shape: str) -> str:
+def _format_mean(values: Sequence[float | None], template: str) -> str:
     known = [value for value in values if value is not None]
-    return shape.format(math.fsum(known) / len(known)) if known else ""
+    return template.format(math.fsum(known) / len(known)) if known else ""
 
 
-def _trials(study: Study) -> Sheet:
+def _make_tuning_table(study: Study) -> Sheet:
     rates = sorted({rate for trials in study.trials.values() for rate in trials.errors})
     rows = [
-        (name, *(_tried(trials, rate, study.terms.measure) for rate in rates))
+        (name, *(_format_trial(trials, rate, study.terms.measure) for rate in rates))
         for name, trials in study.trials.items()
         if study.results[name].contender.tuned
     ]
     heads = ("", *(f"{rate:g}" for rate in rates))
-    return Sheet(f"Validation {study.terms.measure.label}, by learning rate (the best: *)", heads, tuple(rows))
+    return Sheet(f"Validation {study.terms.measure.label} by learning rate (* marks the best)", heads, tuple(rows))
 
 
-def _tried(trials: Trials, rate: float, measure: Measure) -> str:
+def _format_trial(trials: Trials, rate: float, measure: Measure) -> str:
     error = trials.errors.get(rate)
     if error is None:
         return ""

@@ -1,4 +1,4 @@
-"""The terms of a comparison: who takes part, and what is the same for all."""
+"""The configuration of a comparison: its candidates, their shared settings, and the command line of each run."""
 
 import dataclasses
 import shlex
@@ -23,13 +23,13 @@ ALONE = "one process"
 
 @dataclass(frozen=True)
 class Contender:
-    """A strategy with options of its own; or one process, which every other is measured against.
+    """A strategy with its own options, or the single-process baseline.
 
     Attributes:
-        name: what the tables call it.
-        strategy: its name in the catalogue.
-        workers: how many.
-        options: further words of the command line, its own alone.
+        name: Name shown in tables.
+        strategy: Registered name of the strategy.
+        workers: Number of workers.
+        options: Command-line arguments that apply only to this candidate.
     """
 
     name: str
@@ -39,34 +39,35 @@ class Contender:
 
     @property
     def slug(self) -> str:
-        """In names of folders."""
+        """The candidate's name in a form that is usable in directory names."""
         return "-".join(word.lstrip("-") for word in self.name.split())
 
     @property
     def tuned(self) -> bool:
-        """Whether it has a learning rate: a line search has none."""
+        """Whether the strategy has a learning rate to tune. Line-search strategies have none."""
         return find(self.strategy).ruled
 
 
 @dataclass(frozen=True)
 class Terms:
-    """What is the same for all.
+    """The settings that all runs of a comparison share. They are stored in `terms.json`.
 
     Attributes:
-        contenders: the first is one process.
-        world: simulated, or mpi.
-        place: words of `anabranch simulate` about the cluster; empty on MPI.
-        options: words of `anabranch train` that all share.
-        epochs: of a run.
-        rate: the learning rate that is tried first.
-        budget: learning rates that each may try.
-        validation: part of the training examples that they are tried on.
-        seeds: runs of each with its best rate.
-        equal: "examples": all see as many; "time": all have as long as one process needs for `epochs`.
-        finetuning: epochs of it; None where the model is no DBN.
-        cluster: its file's content, which the words in `place` only name; empty on MPI.
-        rules: of the release under which the comparison began, as `--rules` has them.
-        steps: how what is left open beside the rate is chosen, as `--steps` has it.
+        candidates: Candidates to compare. The first is the single-process baseline.
+        world: Backend, "simulated" or "mpi".
+        place: Arguments of `anabranch simulate` that select the cluster and the placement. Empty with MPI.
+        options: Arguments of `anabranch train` that all runs share.
+        epochs: Number of epochs per run.
+        rate: Learning rate that is tried first.
+        budget: Number of learning rates that each candidate may try.
+        validation: Fraction of the training set that is held out for tuning.
+        seeds: Number of final runs per candidate, at its best learning rate.
+        equal: "examples" gives every candidate the same number of examples. "time" gives every candidate the time that
+            one process needs for `epochs`.
+        finetuning: Number of fine-tuning epochs, or None if the model is not a DBN.
+        cluster: Contents of the cluster file that `place` names. Empty with MPI.
+        rules: Value of `--rules`, which pins the behavior of the release that started the comparison.
+        steps: Value of `--defaults`, which decides how unset hyperparameters are chosen.
     """
 
     contenders: tuple[Contender, ...]
@@ -87,131 +88,158 @@ class Terms:
     def __post_init__(self) -> None:
         for name, value in (("--budget", self.budget), ("--seeds", self.seeds), ("--epochs", self.epochs)):
             if value < 1:
-                raise UsageError(f"{name} must be 1 or more, not {value}.")
+                raise UsageError(f"{name} must be at least 1, got {value}.")
         if not 0 < self.validation < 1:
             raise UsageError(
-                f"--validation-fraction is {self.validation}: learning rates are chosen on it, so it must be above 0 "
-                "and below 1."
+                f"--validation-fraction must be above 0 and below 1, got {self.validation}. A comparison needs a "
+                "validation set to tune learning rates."
             )
 
     @property
     def measure(self) -> Measure:
-        """What the runs are judged by."""
+        """The metric by which the runs are ranked."""
         return measure_of(self.finetuning)
 
     def as_data(self) -> dict[str, object]:
-        """For `comparison.json`."""
-        return dataclasses.asdict(self)
+        """Convert the settings to JSON data with the stored keys of `terms.json` and `comparison.json`."""
+        fields = dataclasses.asdict(self)
+        return {"contenders" if name == "candidates" else name: value for name, value in fields.items()}
 
 
 def contenders(text: str, workers: int) -> tuple[Contender, ...]:
-    """One process, and the strategies in `text`, separated by commas, each perhaps with options of its own."""
-    found = [Contender(ALONE, "averaging", 1)]
+    """Parse comma-separated strategies with their options, and return them after the single-process baseline."""
+    candidates = [Contender(ALONE, "averaging", 1)]
     for part in text.split(","):
-        words = _words(part)
-        if not words:
-            raise UsageError(f"'{text}' is no list of strategies: write names with commas, as in allreduce,averaging.")
-        find(words[0])
-        found.append(Contender(" ".join(words), to_stored_value("strategy", words[0]), workers, tuple(words[1:])))
-    names = [one.name for one in found]
-    if twice := [name for name in dict.fromkeys(names) if names.count(name) > 1]:
-        raise UsageError(f"{twice[0]} is named twice in --strategies: leave one out, or give it other options.")
-    return tuple(found)
+        arguments = _split_arguments(part)
+        if not arguments:
+            raise UsageError(
+                f"The strategy list '{text}' has an empty entry. Separate names with commas, as in allreduce,averaging."
+            )
+        find(arguments[0])
+        candidates.append(
+            Contender(" ".join(arguments), to_stored_value("strategy", arguments[0]), workers, tuple(arguments[1:]))
+        )
+    names = [candidate.name for candidate in candidates]
+    if duplicates := [name for name in dict.fromkeys(names) if names.count(name) > 1]:
+        raise UsageError(f"{duplicates[0]} appears twice in --strategies. Remove one, or give it different options.")
+    return tuple(candidates)
 
 
-def _words(part: str) -> list[str]:
+def _split_arguments(part: str) -> list[str]:
     try:
         return shlex.split(part)
     except ValueError as error:
-        raise UsageError(f"'{part}' cannot be read: {error}.") from error
+        raise UsageError(f"Cannot parse the strategy '{part}': {error}.") from error
 
 
-VALIDATION_SEED = 0  # all rates of all contenders are tried on one split, from one start
+VALIDATION_SEED = 0  # All tuning runs use the same validation split and the same initial weights.
 
-_OF_RULES = frozenset(("--optimizer", "--momentum", "--early-momentum", "--early-epochs", "--schedule"))
-"""Options of an update rule, beside its learning rate; each has a value."""
+_OPTIMIZER_FLAGS = frozenset(("--optimizer", "--momentum", "--early-momentum", "--early-epochs", "--schedule"))
+"""Optimizer options other than the learning rate. Each takes one value."""
 
 OWN = frozenset(
     ("validation_fraction", "strategy", "workers", "world", "epochs", "learning_rate", "seed", "rules", "steps")
 )
 
 
-def tuning_cell(terms: Terms, contender: Contender, rate: float) -> Cell:
-    """A learning rate, tried on the validation part."""
+def tuning_cell(terms: Terms, candidate: Contender, rate: float) -> Cell:
+    """Return the run that evaluates the learning rate `rate` on the validation set."""
     options = ("--validation-fraction", f"{terms.validation:g}", "--seed", str(VALIDATION_SEED))
-    return _cell(terms, contender, f"rate-{rate:g}", 1.0, rate, options)
+    return _make_run(terms, candidate, f"rate-{rate:g}", 1.0, rate, options)
 
 
-def final_cell(terms: Terms, contender: Contender, rate: float, seed: int, length: float) -> Cell:
-    """A run with all training examples, measured on the test part; its epochs are those of the terms times `length`."""
-    return _cell(terms, contender, f"seed-{seed}", length, rate, ("--seed", str(seed)))
+def final_cell(terms: Terms, candidate: Contender, rate: float, seed: int, length: float) -> Cell:
+    """Return a run that trains on the full training set and evaluates on the test set.
+
+    `length` multiplies the comparison's number of epochs.
+    """
+    return _make_run(terms, candidate, f"seed-{seed}", length, rate, ("--seed", str(seed)))
 
 
-def _cell(terms: Terms, contender: Contender, what: str, length: float, rate: float, more: tuple[str, ...]) -> Cell:
-    epochs = _times(terms.epochs, length)
-    size = ("--epochs", str(epochs), *_finetuning(terms, length), *_rate(contender, rate), *more)
-    who = ("--strategy", contender.strategy, "--workers", str(contender.workers), *contender.options)
+def _make_run(
+    terms: Terms, candidate: Contender, suffix: str, length: float, rate: float, extra: tuple[str, ...]
+) -> Cell:
+    epochs = _scale_epochs(terms.epochs, length)
+    training_arguments = (
+        "--epochs",
+        str(epochs),
+        *_get_finetuning_arguments(terms, length),
+        *_get_rate_arguments(candidate, rate),
+        *extra,
+    )
+    strategy_arguments = ("--strategy", candidate.strategy, "--workers", str(candidate.workers), *candidate.options)
     return Cell(
-        f"{contender.slug}-{what}",
-        (*_where(terms, contender), *_shared(terms, contender), *who, *size, "--test-each-epoch"),
-        epochs * (1 if terms.world == "simulated" else 1 / contender.workers),
+        f"{candidate.slug}-{suffix}",
+        (
+            *_get_launch_arguments(terms, candidate),
+            *_get_shared_arguments(terms, candidate),
+            *strategy_arguments,
+            *training_arguments,
+            "--test-each-epoch",
+        ),
+        epochs * (1 if terms.world == "simulated" else 1 / candidate.workers),
         alone=terms.world == "mpi",
         may_diverge=True,
     )
 
 
-def _rate(contender: Contender, rate: float) -> tuple[str, ...]:
-    return ("--learning-rate", f"{rate:g}") if contender.tuned else ()
+def _get_rate_arguments(candidate: Contender, rate: float) -> tuple[str, ...]:
+    return ("--learning-rate", f"{rate:g}") if candidate.tuned else ()
 
 
-def _shared(terms: Terms, contender: Contender) -> tuple[str, ...]:
-    """What all share, but for the update rule where `contender` has none: a run refuses what it cannot use."""
-    if contender.tuned:
+def _get_shared_arguments(terms: Terms, candidate: Contender) -> tuple[str, ...]:
+    """Return the shared arguments, without the optimizer options if the candidate's strategy would reject them."""
+    if candidate.tuned:
         return terms.options
-    at = [n for n, word in enumerate(terms.options) if word in _OF_RULES]
-    return tuple(word for n, word in enumerate(terms.options) if n not in at and n - 1 not in at)
+    positions = [n for n, word in enumerate(terms.options) if word in _OPTIMIZER_FLAGS]
+    return tuple(word for n, word in enumerate(terms.options) if n not in positions and n - 1 not in positions)
 
 
-def _times(epochs: int, length: float) -> int:
+def _scale_epochs(epochs: int, length: float) -> int:
     return max(1, round(epochs * length))
 
 
-def _finetuning(terms: Terms, length: float) -> tuple[str, ...]:
-    """As long as the pretraining, where its length is not the one that all share."""
+def _get_finetuning_arguments(terms: Terms, length: float) -> tuple[str, ...]:
+    """Return the arguments that scale the fine-tuning epochs by `length`, or none if no scaling is needed."""
     if length == 1 or not terms.finetuning:
         return ()
-    return ("--finetune-epochs", str(_times(terms.finetuning, length)))
+    return ("--finetune-epochs", str(_scale_epochs(terms.finetuning, length)))
 
 
-def _where(terms: Terms, contender: Contender) -> tuple[str, ...]:
+def _get_launch_arguments(terms: Terms, candidate: Contender) -> tuple[str, ...]:
     if terms.world == "simulated":
         return ("simulate", *terms.place, "--trace", "0")
-    return ("train", "--world", "mpi" if contender.workers > 1 else "single")
+    return ("train", "--world", "mpi" if candidate.workers > 1 else "single")
 
 
 OWN |= {"out", "test_each_epoch"}
 """Options that a comparison sets by itself in each run."""
 
-_OF_ALL = frozenset(("finetune_epochs", "stop", "finetune_stop", "dtype", "threads", "preset", "config", "resume"))
-_OF_ALL |= {"cluster", "tasks_per_node", "target_error", "timing_only", "trace", "likelihood_each"}
-_GROUPS_OF_ALL = ("data", "model", "run")
+_SHARED_OPTIONS = frozenset(
+    ("finetune_epochs", "stop", "finetune_stop", "dtype", "threads", "preset", "config", "resume")
+)
+_SHARED_OPTIONS |= {"cluster", "tasks_per_node", "target_error", "timing_only", "trace", "likelihood_each"}
+_SHARED_GROUPS = ("data", "model", "run")
 
 
 def shared_words(config: Config) -> tuple[str, ...]:
-    """What `config` asks for beyond the defaults of `anabranch train`, without the options in OWN."""
-    usual = with_usual(Config(), config.model.model, config.data.target)
-    usual = usual.changed(model="mlp") if config.data.target else usual
-    changed = [name for name in GROUP_OF if name not in OWN and config[name] != usual[name]]
+    """Return the command-line arguments for the shared options in which `config` differs from the `train` defaults."""
+    defaults = with_usual(Config(), config.model.model, config.data.target)
+    defaults = defaults.changed(model="mlp") if config.data.target else defaults
+    changed = [name for name in GROUP_OF if name not in OWN and config[name] != defaults[name]]
     return tuple(word for name in changed for word in _option_arguments(name, config[name]))
 
 
 def check_own(options: Sequence[str], name: str) -> None:
-    """Refuse, among the options of the strategy called `name`, those that must be the same for all."""
-    same = OWN | _OF_ALL | {name for name, group in GROUP_OF.items() if group in _GROUPS_OF_ALL}
+    """Reject per-strategy `options` that must be the same for all candidates. `name` is the candidate's name."""
+    shared = OWN | _SHARED_OPTIONS | {name for name, group in GROUP_OF.items() if group in _SHARED_GROUPS}
     for word in options:
         flag = word.partition("=")[0]
-        if word.startswith("--") and to_stored_name(flag[2:].removeprefix("no-").replace("-", "_")) in same:
-            raise UsageError(f"{flag} is the same for all: give it to anabranch compare, and not to {name} alone.")
+        if word.startswith("--") and to_stored_name(flag[2:].removeprefix("no-").replace("-", "_")) in shared:
+            raise UsageError(
+                f"{flag} must be the same for all strategies. Remove it from '{name}', and pass it to anabranch "
+                "compare."
+            )
 
 
 def _option_arguments(name: str, value: Any) -> list[str]:

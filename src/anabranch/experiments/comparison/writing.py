@@ -1,4 +1,4 @@
-"""The files of a comparison: `comparison.json` with every figure, `comparison.md`, and its pictures."""
+"""The output files of a comparison: `comparison.json` with all results, `comparison.md`, and the charts."""
 
 from collections.abc import Sequence
 from dataclasses import asdict
@@ -22,7 +22,7 @@ from anabranch.utils.plotting import save_charts
 def write(study: Study, folder: Path) -> None:
     """Write the files of a comparison into `folder`."""
     content, measure = as_data(study), study.terms.measure
-    title = f"Test {measure.name} against time, and against epochs"
+    title = f"Test {measure.name} by time and by epoch"
     write_json(folder / "comparison.json", content)
     write_json(folder / "environment.json", environment())
     lines = [
@@ -36,56 +36,63 @@ def write(study: Study, folder: Path) -> None:
 
 
 def heading(study: Study) -> str:
-    """What was compared."""
-    workers = study.terms.contenders[-1].workers
-    return f"{len(study.terms.contenders) - 1} strategies on {workers} workers, and one process"
+    """Return the title of the comparison, with the number of strategies and workers."""
+    workers, count = study.terms.contenders[-1].workers, len(study.terms.contenders) - 1
+    return f"{count} {'strategy' if count == 1 else 'strategies'} on {workers} workers, compared with one process"
 
 
 def notes(study: Study) -> list[str]:
-    """What one must know to judge the figures."""
+    """Return the notes on method and caveats that are printed below the tables."""
     terms = study.terms
-    where = "virtual, of the simulated cluster" if terms.world == "simulated" else "of this machine's clock, on MPI"
-    equal = "examples" if terms.equal == "examples" else "time: as much as one process needs for its epochs"
+    clock = "virtual times on the simulated cluster" if terms.world == "simulated" else "wall-clock times with MPI"
+    budget = "on the same number of examples" if terms.equal == "examples" else "for as long as one process does"
     lines = [
-        f"Each has the same {equal}; the same initial weights and order of the data for the same seed.",
-        f"Learning rates: the best of {terms.budget} each, on {100 * terms.validation:g} % of the training examples, "
-        f"held out, with one seed; the other tables' {terms.measure.name}s are the test part's.",
-        f"Seconds are {where}. {terms.seeds} seeds each; ± is half of the mean's 95 % interval (Student's t).",
+        f"Every candidate trains {budget}. Runs with the same seed have the same initial weights and data order.",
+        f"Each learning rate is the best of {terms.budget}, tuned with one seed on a validation set of "
+        f"{100 * terms.validation:g}% of the training examples. The ranking uses the test {terms.measure.name}.",
+        f"Times are {clock}. Values are means over {counted(terms.seeds, 'seed')}, and ± gives the 95% confidence "
+        "interval (Student's t).",
     ]
     if disturbed := disturbance(max(run.others for result in study.results.values() for run in result.runs)):
         lines.append(f"The machine was busy: {disturbed}.")
     for name, result in study.results.items():
-        if idle := [run.remark for run in result.runs if run.remark]:
-            lines.append(f"{name} learnt nothing with {len(idle)} of {counted(len(result.runs), 'seed')}: {idle[0]}.")
+        if remarks := [run.remark for run in result.runs if run.remark]:
+            seeds = f"{len(remarks)} of {counted(len(result.runs), 'seed')}"
+            lines.append(f"{name} learned nothing with {seeds}: {remarks[0].rstrip('.')}.")
     if terms.seeds > 1:
         lines.append(
-            "Contenders share a place (=) if paired comparisons over the seeds do not tell them apart; they are in "
-            "order of what a run costs. The comparisons are at 95 % together (Holm's correction), not each."
+            "Candidates share a place (=) if paired tests over the seeds find no significant difference, and are then "
+            "ordered by cost. The 95% confidence level holds for all tests together (Holm's correction)."
         )
-    return lines + _of_estimates(study)
+    return lines + _describe_estimates(study)
 
 
-def _of_estimates(study: Study) -> list[str]:
-    """What the likelihoods are, and which may not be quoted."""
-    known = {name: [run.estimate for run in one.runs if run.estimate] for name, one in study.results.items()}
-    if not known[ALONE]:
+def _describe_estimates(study: Study) -> list[str]:
+    """Return notes that explain the log-likelihood estimates and name the unreliable ones."""
+    estimates_by_name = {
+        name: [run.estimate for run in item.runs if run.estimate] for name, item in study.results.items()
+    }
+    if not estimates_by_name[ALONE]:
         return []
-    first = known[ALONE][0]
-    what = "lower bounds of the log-likelihood" if first.bound else "log-likelihoods"
-    lines = [f"Figures are {what}, in nats an example: higher is better. Those before a run's end are not checked."]
+    first = estimates_by_name[ALONE][0]
+    quantity = "lower bounds of the log-likelihood" if first.bound else "log-likelihoods"
+    lines = [
+        f"Values are {quantity}, in nats per example; higher is better. Only the final estimate of a run is "
+        "checked for reliability."
+    ]
     if first.quotable:
-        lines.append(f"Of one process with its first seed: {first.says}")
-    for name, estimates in known.items():
-        if doubts := [one.says for one in estimates if not one.quotable]:
-            seeds = f"{len(doubts)} of {counted(study.terms.seeds, 'seed')}"
-            lines.append(f"{name} is not quotable ({DOUBT}) with {seeds}. The first: {doubts[0]}")
+        lines.append(f"Estimate for one process with the first seed: {first.says}")
+    for name, estimates in estimates_by_name.items():
+        if explanations := [item.says for item in estimates if not item.quotable]:
+            seeds = f"{len(explanations)} of {counted(study.terms.seeds, 'seed')}"
+            lines.append(f"The estimate for {name} is unreliable ({DOUBT}) with {seeds}. First case: {explanations[0]}")
     if names := ", ".join(name for name, trials in study.trials.items() if trials.in_doubt):
-        lines.append(f"Trials of {names} are not quotable ({DOUBT}): another learning rate may be the best.")
+        lines.append(f"Tuning estimates for {names} are unreliable ({DOUBT}), so another learning rate may be better.")
     return lines
 
 
 def as_data(study: Study) -> dict[str, Any]:
-    """Everything, as `comparison.json` holds it: two comparisons on one simulated cluster have the same bytes."""
+    """Return the contents of `comparison.json`. Repeating a simulated comparison gives identical contents."""
     measure = study.terms.measure
     return {
         "heading": heading(study),
@@ -93,10 +100,10 @@ def as_data(study: Study) -> dict[str, Any]:
         f"target_{measure.key}": measure.stored(study.target),
         "equal_seconds": study.equal_seconds,
         "terms": study.terms.as_data(),
-        "ranking": [_place(place.number, place.result.contender.name) for place in study.places],
-        "trials": {name: _trials(trials, measure) for name, trials in study.trials.items()},
+        "ranking": [_place_to_json(place.number, place.result.contender.name) for place in study.places],
+        "trials": {name: _trials_to_json(trials, measure) for name, trials in study.trials.items()},
         "results": {
-            name: {"learning_rate": result.rate, "runs": [_run(run, measure) for run in result.runs]}
+            name: {"learning_rate": result.rate, "runs": [_run_to_json(run, measure) for run in result.runs]}
             for name, result in study.results.items()
         },
         "tables": [asdict(sheet) for sheet in all_sheets(study)],
@@ -104,19 +111,20 @@ def as_data(study: Study) -> dict[str, Any]:
     }
 
 
-def _place(number: int, name: str) -> dict[str, Any]:
+def _place_to_json(number: int, name: str) -> dict[str, Any]:
     return {"place": number, "name": name}
 
 
-def _run(run: LearningCurve, measure: Measure) -> dict[str, Any]:
+def _run_to_json(run: LearningCurve, measure: Measure) -> dict[str, Any]:
     """Convert a learning curve to JSON data, with the measure's own key and sign."""
     fields = asdict(run) | {"errors": tuple(map(measure.stored, run.errors)), "final": measure.stored(run.final)}
     fields |= fields.pop("estimate") or {}
-    return {f"{measure.key}s" if name == "errors" else name: value for name, value in fields.items()}
+    stored_keys = {"errors": f"{measure.key}s", "total_seconds": "whole"}
+    return {stored_keys.get(name, name): value for name, value in fields.items()}
 
 
-def _trials(trials: Trials, measure: Measure) -> Sequence[dict[str, Any]]:
-    """The figure of a rate that diverged is null."""
+def _trials_to_json(trials: Trials, measure: Measure) -> Sequence[dict[str, Any]]:
+    """Convert the tuning results to JSON data. The value for a learning rate that diverged is null."""
     return [
         {"learning_rate": rate, measure.key: measure.stored(error)}
         | ({"quotable": False} if rate in trials.in_doubt else {})
