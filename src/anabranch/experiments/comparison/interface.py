@@ -246,7 +246,7 @@ def _make_arguments(settings: Mapping[str, Any]) -> CompareArguments:
 def _in_python(message: str, strategies: str) -> str:
     """Replace the flags in a message with keyword arguments, except in per-strategy options and quoted commands."""
     verbatim = [re.escape(" ".join(strategy.split())) for strategy in strategies.split(",") if "--" in strategy]
-    pattern = "|".join([*verbatim, "its command was .*", _FLAG])
+    pattern = "|".join([*verbatim, "[Ii]ts command was.*", _FLAG])
     return re.sub(pattern, _flag_to_keyword, message).replace("anabranch compare", "anabranch.compare")
 
 

@@ -68,7 +68,7 @@ def so_far(candidates: Sequence[Contender], outcomes: Mapping[str, Outcome], mea
 def _make_ranking_table(study: Study) -> Sheet:
     measure = study.terms.measure
     goal, time_limit = measure.text(study.target), f"{study.equal_seconds:.3g} s"
-    metric = f"test {measure.label}" if measure.proportion else measure.unit  # The title names the log-likelihood.
+    metric = f"test {measure.label}" if measure.proportion else f"value ({measure.unit})"  # The title names it.
     heads = ("", "place", f"seconds to {goal}", "speed-up", f"final {metric}", f"{metric} after {time_limit}")
     baseline = study.results[ALONE]
     rows = []
@@ -150,7 +150,7 @@ def _make_tuning_table(study: Study) -> Sheet:
         if study.results[name].contender.tuned
     ]
     heads = ("", *(f"{rate:g}" for rate in rates))
-    return Sheet(f"Validation {study.terms.measure.label} by learning rate (* marks the best)", heads, tuple(rows))
+    return Sheet(f"Validation {study.terms.measure.label} by learning rate (*: best)", heads, tuple(rows))
 
 
 def _format_trial(trials: Trials, rate: float, measure: Measure) -> str:

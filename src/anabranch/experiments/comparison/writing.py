@@ -44,7 +44,7 @@ def heading(study: Study) -> str:
 def notes(study: Study) -> list[str]:
     """Return the notes on method and caveats that are printed below the tables."""
     terms = study.terms
-    clock = "virtual times on the simulated cluster" if terms.world == "simulated" else "wall-clock times with MPI"
+    clock = "virtual, on the simulated cluster" if terms.world == "simulated" else "wall-clock, measured with MPI"
     budget = "on the same number of examples" if terms.equal == "examples" else "for as long as one process does"
     lines = [
         f"Every candidate trains {budget}. Runs with the same seed have the same initial weights and data order.",
