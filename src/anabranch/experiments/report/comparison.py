@@ -18,7 +18,6 @@ SPEED_UP = "speed-up"
 
 LEGACY_HEADERS = {
     "times as fast": SPEED_UP,
-    "place": "rank",
     "% wrong": "% error",
     "MB a worker sent": "MB sent per worker",
 }

@@ -25,6 +25,12 @@ ACCURACY_TOLERANCE = (
     1.5  # Allowed difference in accuracy, in percentage points. A relative 10% would accept almost any accuracy.
 )
 
+LEGACY_NAMES = {"foretold": "predicted", "in step": "synchronous", "pictures": "images"}
+"""Current names of the row labels and series that earlier versions stored in `results.json`."""
+
+UNIT_LABELS = {"times": "ratio", "bits a byte": "bits per byte"}
+"""Display labels for the units stored in `results.json`."""
+
 CheckResult = tuple[bool | None, str]
 """Whether a claim holds (None if the results cannot decide it), and an explanation."""
 
@@ -125,7 +131,7 @@ CLAIMS: dict[str, tuple[Claim, ...]] = {
             partial(ordered, "streaming", "data-parallel"),
         ),
     ),
-    "Douillard et al. 2026": (Claim("Goodput with 2 to 16 learners", "Table 1", near, "foretold"),),
+    "Douillard et al. 2026": (Claim("Goodput with 2 to 16 learners", "Table 1", near, "predicted"),),
     "Ma 2014": (
         Claim("Speed-up on two nodes", "Table 1, speed-up"),
         Claim("Speed-up with two tasks per node", "Table 2, speed-up"),
@@ -133,7 +139,7 @@ CLAIMS: dict[str, tuple[Claim, ...]] = {
     ),
     "Dean et al. 2012": (
         Claim("Ranking of the methods by time to target", "Order", equal),
-        Claim("81 machines speed up the image model 12 times or more", "Model parallelism", at_least, "pictures"),
+        Claim("81 machines speed up the image model 12 times or more", "Model parallelism", at_least, "images"),
         Claim(
             "The speech model slows down beyond 8 machines",
             "Model parallelism",
@@ -149,7 +155,7 @@ CLAIMS: dict[str, tuple[Claim, ...]] = {
         Claim(
             "Asynchronous training has a lower error than synchronous training",
             "Errors",
-            partial(ordered, "asynchronous", "in step"),
+            partial(ordered, "asynchronous", "synchronous"),
         ),
     ),
     "Melchior, Fischer & Wiskott 2016": tuple(
@@ -188,8 +194,15 @@ def labelled(table: Json) -> list[Json]:
     rows: list[Json] = []
     shared = {"unit": table["unit"], "source": table.get("source", "paper")}
     for entry in table["entries"]:
-        rows.append(entry | {"label": entry["label"] or (rows[-1]["label"] if rows else "all")} | shared)
+        label = _update_name(entry["label"]) or (rows[-1]["label"] if rows else "all")
+        rows.append(entry | {"label": label, "series": _update_name(entry["series"])} | shared)
     return rows
+
+
+def _update_name(name: str) -> str:
+    """Return the current spelling of a stored label or series. Only the text before the first comma can change."""
+    prefix, comma, rest = name.partition(",")
+    return f"{LEGACY_NAMES.get(prefix, prefix)}{comma}{rest}"
 
 
 def _check_rows(rows: Sequence[Json], rule: str, excess: Callable[[float, float], float]) -> CheckResult:
@@ -206,9 +219,9 @@ def _check_rows(rows: Sequence[Json], rule: str, excess: Callable[[float, float]
 
 
 def _describe_row(row: Json) -> str:
-    ours = (
-        f"rank {format_value(row['ours'])}" if row["unit"] == "place" else f"{format_value(row['ours'])} {row['unit']}"
-    )
+    value, unit = format_value(row["ours"]), row["unit"]
+    special_formats = {"place": f"place {value}", "times": f"{value}×", "%": f"{value}%"}
+    ours = special_formats.get(unit, f"{value} {UNIT_LABELS.get(unit, unit)}")
     paper = "" if row["paper"] is None else f" ({row['source']}: {format_value(row['paper'])})"
     return f"{row['label']}, {'target not reached' if row['ours'] is None else ours}{paper}"
 
@@ -323,8 +336,8 @@ def tables_section(results: Json) -> Section:
 
 def comparison(table: Json) -> Table:
     """Convert a table in `results.json` to a report table of published and reproduced values, without empty columns."""
-    unit, source = table["unit"], table.get("source", "paper")
-    headers = ("", "series", f"{source} ({unit})", f"ours ({unit})", "std. dev.", "runs", "difference", "note")
+    unit, source = UNIT_LABELS.get(table["unit"], table["unit"]), table.get("source", "paper")
+    headers = ("", "series", f"{source} ({unit})", f"ours ({unit})", "std", "runs", "diff", "note")
     rows = [
         (
             entry["label"],
