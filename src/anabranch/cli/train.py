@@ -84,8 +84,8 @@ def main(arguments: Sequence[str]) -> int:
     config = as_config(options)
     if config["sample"] is not None and not any("sample" in find(name).takes for name in config.strategy_names):
         config = config.changed(sample=None, subsample=config["sample"])
-    is_auto_parallel = is_open(config)
-    if options.cluster is not None and not is_auto_parallel:
+    auto_parallel = is_open(config)
+    if options.cluster is not None and not auto_parallel:
         raise UsageError(
             f"`anabranch train` only uses --cluster to plan --model-parallel auto. To train on a simulated cluster, "
             f"run `anabranch simulate --cluster {shlex.quote(options.cluster)}`."
@@ -96,16 +96,16 @@ def main(arguments: Sequence[str]) -> int:
     if options.resume is not None:
         folder = RunDirectory(Path(options.resume))
         saved = load_run_config(folder)
-        config = resume_config(folder, saved, config.changed(**decisions(saved)) if is_auto_parallel else config)
+        config = resume_config(folder, saved, config.changed(**decisions(saved)) if auto_parallel else config)
         config = use_current_processes(config, arguments)
-    elif is_auto_parallel:
+    elif auto_parallel:
         config = shared_out(config, options.cluster)
     if config.parallel.world == "mpi":
         refuse_torchrun(shlex.join(["anabranch", "train", *arguments]))
     is_backend_set, config = config.parallel.world != "auto", with_world(config)
     if not is_backend_set and config.parallel.world not in PROCESSES:
         warn_of_unused_processes()
-    rank_arguments = for_ranks(arguments, config) if is_auto_parallel else arguments
+    rank_arguments = for_ranks(arguments, config) if auto_parallel else arguments
     command = ["train", *rank_arguments, "--backend", config.parallel.world]
     if launcher := make_launcher(config):
         check_restarts(options.max_restarts, starting=True)
@@ -121,7 +121,7 @@ def main(arguments: Sequence[str]) -> int:
             resume=options.resume is not None,
             overwrite=options.overwrite,
             test_each_epoch=wanted(),
-            agree=agreed if is_auto_parallel else None,
+            agree=agreed if auto_parallel else None,
         )
     return 0
 
